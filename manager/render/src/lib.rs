@@ -101,13 +101,13 @@ fn render_placeholder(
     let mut has_stray_newline = false;
     let mut empty_field_count = 0;
     for function in &placeholder.functions {
-        has_stray_newline |= is_encoding(function) && is_single_line(&value);
+        has_stray_newline |= is_encoding(function) && is_one_terminated_line(&value);
         value = functions::apply(function, value.as_slice())?;
         if value.is_empty() && matches!(function, TemplateFunction::Field(_)) {
             empty_field_count += 1;
         }
     }
-    has_stray_newline |= !placeholder.is_alone && is_single_line(&value);
+    has_stray_newline |= !placeholder.is_alone && is_one_terminated_line(&value);
     Ok(RenderedPlaceholder { value, has_stray_newline, empty_field_count })
 }
 
@@ -130,7 +130,7 @@ fn literal<'a>(part: &'a TemplatePart<'a>) -> Option<&'a [u8]> {
 
 /// Whether `value` is a single line with a trailing newline, as `echo` and editors write a password.
 /// A certificate has several lines.
-pub fn is_single_line(value: &SecretBytes) -> bool {
+pub fn is_one_terminated_line(value: &SecretBytes) -> bool {
     value.as_slice().strip_suffix(b"\n").is_some_and(|line| !line.contains(&b'\n'))
 }
 

@@ -102,9 +102,11 @@ impl v1::dispatch_server::Dispatch for DispatchApi {
         let by = self.0.authorize::<act::Report, _>(&request)?;
         let request = request.into_inner();
         let revision = revision_in(request.revision);
-        let now = self.0.view(&by, State::revision);
-        if revision > now {
-            return Err(invalid(format!("revision {revision} is ahead of this cluster's {now}")));
+        let applied = self.0.view(&by, State::revision);
+        if revision > applied {
+            return Err(invalid(format!(
+                "revision {revision} is ahead of this cluster's {applied}"
+            )));
         }
 
         let node = by.subject().id();
@@ -179,14 +181,14 @@ async fn open_stream(
     refuse_old_key(manager, &by)?;
     record_certificate(manager, &by).await?;
 
-    let own = &manager.own;
+    let identity = &manager.own;
     let exporter = by.subject().exporter();
-    let info = stream_info(&own.cluster, own.manager.as_str(), node.as_str(), exporter);
+    let info = stream_info(&identity.cluster, identity.manager.as_str(), node.as_str(), exporter);
     let (sealer, enc) = StreamSealer::new(&key, &info).map_err(invalid)?;
     let peer =
         Peer { address: by.subject().address().to_owned(), version, level, run: request.run };
-    let ticket = manager.sessions.open(node, peer, last);
-    Ok(NodeStream::new(manager.clone(), by, level, ticket, sealer, enc))
+    let session = manager.sessions.open(node, peer, last);
+    Ok(NodeStream::new(manager.clone(), by, level, session, sealer, enc))
 }
 
 /// Whether a node reconnects with unchanged tasks, as all do after a manager restarts. That needs no
@@ -230,9 +232,9 @@ async fn record_certificate(
     let not_before = by.subject().not_before();
     let issued = Duration::from_secs(not_before) + BACKDATE_INTERVAL;
     let is_renewed = manager.view(by, |state| {
-        let Some(known) = state.nodes().get(&node) else { return false };
-        let is_first = issued <= Duration::from_nanos(known.joined_at.0) + JOIN_TIMEOUT;
-        state.level() >= NODE_CERTIFICATES_LEVEL && known.certified_since < not_before && !is_first
+        let Some(stored) = state.nodes().get(&node) else { return false };
+        let is_first = issued <= Duration::from_nanos(stored.joined_at.0) + JOIN_TIMEOUT;
+        state.level() >= NODE_CERTIFICATES_LEVEL && stored.certified_since < not_before && !is_first
     });
     if is_renewed {
         manager.propose(by, Command::NoteNodeCertificate { node, not_before }).await?;
@@ -283,22 +285,22 @@ async fn catch_up(
     by: &Authorized<act::Assignments>,
     last: Revision,
 ) -> Result<(), Status> {
-    let own = manager.view(by, State::revision);
-    if last.incarnation > own.incarnation {
+    let applied = manager.view(by, State::revision);
+    if last.incarnation > applied.incarnation {
         return Err(Status::failed_precondition(format!(
             "this manager's history (incarnation {}) is older than the one that this node has seen (incarnation {}); \
              connect to another manager",
-            own.incarnation, last.incarnation
+            applied.incarnation, last.incarnation
         )));
     }
-    let is_behind = last.incarnation == own.incarnation && last.index > own.index;
+    let is_behind = last.incarnation == applied.incarnation && last.index > applied.index;
     if !is_behind {
         return Ok(());
     }
     let has_caught_up = manager.wait_applied(by, last.index, CATCH_UP_TIMEOUT).await;
     if !has_caught_up {
         return Err(Status::unavailable(format!(
-            "this manager is at revision {own} and has not caught up with the node's {last}; try again, or connect to \
+            "this manager is at revision {applied} and has not caught up with the node's {last}; try again, or connect to \
              another manager"
         )));
     }

@@ -201,7 +201,7 @@ async fn add_member(
             Err(CommandRefusal::Rejected(
                 Rejection::IdTaken { .. } | Rejection::KeysRaced { .. },
             )) => continue,
-            Err(refused) => return Err(refused.into()),
+            Err(refusal) => return Err(refusal.into()),
         }
     }
     Err(Status::aborted("too many managers join at the same time; try again"))
@@ -372,7 +372,7 @@ async fn add_node(
         match manager.propose(by, Command::JoinNode { id, hostname, machine }).await {
             Ok(_) => return Ok(id),
             Err(CommandRefusal::Rejected(Rejection::IdTaken { .. })) => continue,
-            Err(refused) => return Err(refused.into()),
+            Err(refusal) => return Err(refusal.into()),
         }
     }
 }

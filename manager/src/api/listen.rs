@@ -41,9 +41,9 @@ pub use socket::{OperatorSocket, SocketError};
 use timing::TimingLayer;
 
 /// The largest request to join or to renew a certificate, in bytes.
-const MAX_JOIN: usize = 4 << 10;
+const MAX_JOIN_BYTES: usize = 4 << 10;
 const MAX_STREAMS: u32 = 256;
-const MAX_HEADERS: u32 = 4 << 10;
+const MAX_HEADER_BYTES: u32 = 4 << 10;
 const KEEPALIVE_INTERVAL: Duration = Duration::from_secs(5);
 /// When the manager stops, it waits this long for connected operators to disconnect.
 const LINGER_TIMEOUT: Duration = Duration::from_millis(300);
@@ -72,9 +72,9 @@ fn hint(error: &std::io::Error) -> &'static str {
 /// Binds the TLS port. A starting manager does this before it opens or creates its store. So if the
 /// port is in use, the store is not touched.
 pub async fn bind_port(address: &str) -> Result<(TcpListener, SocketAddr), PortError> {
-    let failed = |source| PortError { address: address.to_owned(), source };
-    let listener = TcpListener::bind(address).await.map_err(failed)?;
-    let bound = listener.local_addr().map_err(failed)?;
+    let port_error = |source| PortError { address: address.to_owned(), source };
+    let listener = TcpListener::bind(address).await.map_err(port_error)?;
+    let bound = listener.local_addr().map_err(port_error)?;
     Ok((listener, bound))
 }
 
@@ -84,7 +84,7 @@ fn server(
 ) -> Server<Stack<InterceptorLayer<CheckFormat>, Stack<TimingLayer, Identity>>> {
     Server::builder()
         .max_concurrent_streams(MAX_STREAMS)
-        .http2_max_header_list_size(MAX_HEADERS)
+        .http2_max_header_list_size(MAX_HEADER_BYTES)
         .http2_keepalive_interval(Some(KEEPALIVE_INTERVAL))
         .http2_keepalive_timeout(Some(KEEPALIVE_INTERVAL))
         .layer(TimingLayer(requests.clone()))
@@ -122,7 +122,7 @@ impl GrpcServices {
         let peer = PeerServer::new(self.peer.clone())
             .max_decoding_message_size(MAX_MESSAGE_BYTES)
             .max_encoding_message_size(MAX_MESSAGE_BYTES);
-        let ca = CaServer::new(self.ca.clone()).max_decoding_message_size(MAX_JOIN);
+        let ca = CaServer::new(self.ca.clone()).max_decoding_message_size(MAX_JOIN_BYTES);
         server(&self.requests)
             .layer(MapRequestLayer::new(drop_unauthorized_body))
             .add_service(ca)

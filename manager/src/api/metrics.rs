@@ -190,8 +190,8 @@ impl DaemonReport for ServingReport {
         page.gauge("state_digest_mismatch", help, manager.diverged_peers.load(Relaxed) as f64);
 
         let joined = manager.view(by, |state| {
-            if let Some(known) = state.cluster() {
-                report_cluster(page, state, known);
+            if let Some(cluster) = state.cluster() {
+                report_cluster(page, state, cluster);
             }
             state.nodes().len()
         });
@@ -201,9 +201,9 @@ impl DaemonReport for ServingReport {
         page.gauges("nodes", help, "state", nodes.map(|(state, count)| (state, count as f64)));
 
         let ca = manager.view(by, |state| Some(ca::expires_at(&state.cluster()?.ca_certificate)));
-        let own = manager.tls.identity().map(|own| own.subject().not_after);
-        let known = [("ca", ca), ("manager", own)].into_iter();
-        let expiries = known.filter_map(|(kind, expiry)| Some((kind, expiry? as f64)));
+        let manager_expiry = manager.tls.identity().map(|identity| identity.subject().not_after);
+        let certificates = [("ca", ca), ("manager", manager_expiry)].into_iter();
+        let expiries = certificates.filter_map(|(kind, expiry)| Some((kind, expiry? as f64)));
         let help = "When certificates expire, in seconds since 1970";
         page.gauges("certificate_expiry_timestamp_seconds", help, "kind", expiries);
     }
@@ -217,32 +217,33 @@ fn report_has_leader(page: &mut MetricsPage, has_leader: bool) {
     page.gauge("manager_has_leader", "Whether this manager knows a leader", has_leader.into());
 }
 
-fn report_raft(page: &mut MetricsPage, raft: &RaftStatus, cut_off: bool) {
+fn report_raft(page: &mut MetricsPage, raft: &RaftStatus, is_partitioned: bool) {
     // A manager that is cut off still reports the last leader.
-    let has_leader = raft.leader.is_some() && !cut_off;
+    let has_leader = raft.leader.is_some() && !is_partitioned;
     report_has_leader(page, has_leader);
     if !has_leader || raft.is_leader {
         let tolerance = if has_leader { failure_tolerance(raft) } else { -1.0 };
         let help = "How many more voting managers the cluster can lose; negative without a quorum";
         page.gauge("cluster_failure_tolerance", help, tolerance);
     }
-    let others = |value: fn(&RaftStatus, &FollowerProgress) -> f64| {
-        let others = raft.followers.iter();
-        others.map(move |(peer, progress)| (peer.to_string(), value(raft, progress)))
+    let per_follower = |value: fn(&RaftStatus, &FollowerProgress) -> f64| {
+        raft.followers.iter().map(move |(peer, progress)| (peer.to_string(), value(raft, progress)))
     };
     let help = "How long ago a manager answered the leader. Only the leader reports it";
     page.gauges(
         "raft_peer_last_contact_seconds",
         help,
         "peer",
-        others(|_, peer| peer.since_contact.map_or(f64::INFINITY, |silent| silent.as_secs_f64())),
+        per_follower(|_, peer| {
+            peer.since_contact.map_or(f64::INFINITY, |silent| silent.as_secs_f64())
+        }),
     );
     let help = "How many log entries a manager lacks. Only the leader reports it";
     page.gauges(
         "raft_peer_behind_entries",
         help,
         "peer",
-        others(|raft, peer| raft.last_log.saturating_sub(peer.matched) as f64),
+        per_follower(|raft, peer| raft.last_log.saturating_sub(peer.matched) as f64),
     );
 }
 

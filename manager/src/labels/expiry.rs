@@ -36,9 +36,9 @@ pub(crate) struct VersionExpiries(BTreeMap<Version, Timestamp>);
 impl VersionExpiries {
     /// The times of the versions that the secret still has.
     pub(crate) fn from_secret(secret: &Secret) -> Self {
-        let mut all = parse_label(&secret.labels).unwrap_or_default();
-        all.0.retain(|version, _| secret.versions.contains(*version));
-        all
+        let mut expiries = parse_label(&secret.labels).unwrap_or_default();
+        expiries.0.retain(|version, _| secret.versions.contains(*version));
+        expiries
     }
 
     /// Returns when a version expires, if that is known. A stored time of 0 counts as unknown.

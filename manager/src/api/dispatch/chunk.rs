@@ -170,11 +170,13 @@ impl AssignmentChunks {
         value: &SealedValue,
     ) -> Result<v1::ValueRecord, Status> {
         let AssignmentChange { cluster, assignment, .. } = &self.change;
-        let failed = |error: &dyn std::fmt::Display| internal("cannot hand out a value", error);
-        let value_key = keyring.key(cluster, value.epoch).map_err(|e| failed(&e))?;
-        let opened = open_value(&value_key, &cluster.id, key, value).map_err(|e| failed(&e))?;
+        let internal_error =
+            |error: &dyn std::fmt::Display| internal("cannot hand out a value", error);
+        let value_key = keyring.key(cluster, value.epoch).map_err(|e| internal_error(&e))?;
+        let opened =
+            open_value(&value_key, &cluster.id, key, value).map_err(|e| internal_error(&e))?;
         let aad = stream_aad(&key, assignment.revision);
-        let ciphertext = sealer.seal(&aad, &opened).map_err(|e| failed(&e))?;
+        let ciphertext = sealer.seal(&aad, &opened).map_err(|e| internal_error(&e))?;
         Ok(v1::ValueRecord { key: Some(value_ref(key)), ciphertext: ciphertext.into() })
     }
 }

@@ -33,7 +33,7 @@ pub(super) struct NodeStream {
     by: Authorized<act::Assignments>,
     /// The newest cluster level that the node knows.
     level: u32,
-    ticket: SessionGuard,
+    session: SessionGuard,
     sealer: StreamSealer,
     /// HPKE's encapsulated key. It is sent with the first message.
     enc: Vec<u8>,
@@ -61,11 +61,21 @@ impl NodeStream {
         manager: Arc<Manager>,
         by: Authorized<act::Assignments>,
         level: u32,
-        ticket: SessionGuard,
+        session: SessionGuard,
         sealer: StreamSealer,
         enc: Vec<u8>,
     ) -> Self {
-        Self { manager, by, level, ticket, sealer, enc, sent: None, managers: Vec::new(), ca: None }
+        Self {
+            manager,
+            by,
+            level,
+            session,
+            sealer,
+            enc,
+            sent: None,
+            managers: Vec::new(),
+            ca: None,
+        }
     }
 
     /// Sends changes to the node until the stream has to end. It ends when the node disconnects,
@@ -97,7 +107,7 @@ impl NodeStream {
             }
             let next = Instant::now() + COALESCE_INTERVAL;
             tokio::select! {
-                () = self.ticket.notified() => sleep_until(next).await,
+                () = self.session.notified() => sleep_until(next).await,
                 () = &mut expiry => return StreamEnd::Closed(Status::unauthenticated(
                     "the certificate of this connection has expired; connect again with the renewed one",
                 )),
@@ -116,7 +126,7 @@ impl NodeStream {
         if let Some(status) = self.manager.cannot_serve_nodes() {
             return Err(StreamEnd::Closed(status));
         }
-        let Some(wanted) = self.ticket.begin() else {
+        let Some(wanted) = self.session.begin() else {
             let reason = "another stream of this node has replaced this stream";
             return Err(StreamEnd::Closed(Status::aborted(reason)));
         };
@@ -143,14 +153,14 @@ impl NodeStream {
             && change.managers.is_empty()
             && change.ca.is_none()
         {
-            self.ticket.finish(wanted, revision, None);
+            self.session.finish(wanted, revision, None);
             return Ok(());
         }
 
         let assignment = change.assignment.clone();
         self.send(sender, change).await?;
         self.sent = Some(assignment.clone());
-        self.ticket.finish(wanted, revision, Some(assignment));
+        self.session.finish(wanted, revision, Some(assignment));
         Ok(())
     }
 

@@ -54,20 +54,20 @@ impl OperatorSocket {
     pub fn bind(path: &Path) -> Result<Self, SocketError> {
         // The packaged manager may not write beside the node's sockets, so its socket is behind a link.
         let path = &resolve_symlinks(path.to_owned());
-        let failed = |doing| {
+        let io_error = |doing| {
             move |source| SocketError::Io { doing, path: path.display().to_string(), source }
         };
         if let Some(dir) = path.parent().filter(|dir| !dir.as_os_str().is_empty()) {
             let created = DirBuilder::new().recursive(true).mode(0o755).create(dir);
-            created.map_err(failed("make the folder of"))?;
+            created.map_err(io_error("make the folder of"))?;
         }
         remove_stale(path)?;
-        let socket = UnixSocket::new_stream().map_err(failed("make"))?;
-        socket.bind(path).map_err(failed("bind"))?;
+        let socket = UnixSocket::new_stream().map_err(io_error("make"))?;
+        socket.bind(path).map_err(io_error("bind"))?;
         // Nobody can connect before `listen`, so set the mode first.
-        restrict(path).map_err(failed("restrict"))?;
-        let listener = socket.listen(BACKLOG).map_err(failed("listen on"))?;
-        let inode = fs::metadata(path).map_err(failed("look at"))?.ino();
+        restrict(path).map_err(io_error("restrict"))?;
+        let listener = socket.listen(BACKLOG).map_err(io_error("listen on"))?;
+        let inode = fs::metadata(path).map_err(io_error("look at"))?.ino();
         Ok(Self { listener, path: path.to_owned(), inode })
     }
 
@@ -122,8 +122,8 @@ impl Drop for ConnectionGuard {
 
 impl Drop for OperatorSocket {
     fn drop(&mut self) {
-        let ours = fs::symlink_metadata(&self.path).is_ok_and(|file| file.ino() == self.inode);
-        if !ours {
+        let is_ours = fs::symlink_metadata(&self.path).is_ok_and(|file| file.ino() == self.inode);
+        if !is_ours {
             return;
         }
         if let Err(error) = fs::remove_file(&self.path) {

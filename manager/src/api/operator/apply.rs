@@ -44,8 +44,8 @@ enum AttemptError {
 }
 
 impl From<CommandRefusal> for AttemptError {
-    fn from(refused: CommandRefusal) -> Self {
-        Self::Refused(refused)
+    fn from(refusal: CommandRefusal) -> Self {
+        Self::Refused(refusal)
     }
 }
 
@@ -99,12 +99,12 @@ pub(super) async fn apply(
     };
     let mut attempt = 1;
     loop {
-        let _turn = results::retry_lock(manager, attempt).await;
+        let _retry_guard = results::retry_lock(manager, attempt).await;
         match run.attempt().await {
             Ok(()) => return Ok(run.into_reply()),
             Err(error) if error.lost_race() && attempt < MAX_PROPOSE_ATTEMPTS => attempt += 1,
-            Err(AttemptError::Refused(refused)) => {
-                return Err(run.report_partial_failure(refused.into()));
+            Err(AttemptError::Refused(refusal)) => {
+                return Err(run.report_partial_failure(refusal.into()));
             }
             Err(AttemptError::Failed(status)) => return Err(run.report_partial_failure(status)),
         }
@@ -187,13 +187,13 @@ impl ApplyRun<'_> {
         let Self { manager, by, .. } = *self;
         let key = SealingKey::current(manager, by)?;
         let names = self.request.items.iter().map(|item| item.secret.as_str());
-        let found = manager
+        let existing = manager
             .read_scoped(by, |scoped| {
                 find_existing(scoped, names, &self.request.labels, self.origin(), current_expiry)
             })
             .map_err(to_status)?;
         let mut equal = EqualValues::default();
-        let changes = self.compare(&key, &found, &mut equal);
+        let changes = self.compare(&key, &existing, &mut equal);
         if !equal.versions.is_empty() {
             manager.audit.same_values(by.actor(), act::ApplySecrets::NAME, &equal.versions);
         }
@@ -203,7 +203,7 @@ impl ApplyRun<'_> {
         let (rotated, items): (Vec<usize>, Vec<RotateItem>) = changes.rotations.into_iter().unzip();
         changes.imports.extend(items.iter().map(|item| (item.id, item.version)));
         let (indices, mut commands): (Vec<usize>, Vec<Command>) =
-            self.label_changes(&found).chain(changes.new).unzip();
+            self.label_changes(&existing).chain(changes.new).unzip();
         let (results, mut report) = results::render_results(manager, by, &items, self.empty)?;
         if !items.is_empty() {
             commands.push(Command::RotateSecrets {
@@ -218,7 +218,7 @@ impl ApplyRun<'_> {
         self.warnings = changes.warnings;
         if self.request.dry_run {
             for index in indices.into_iter().chain(changes.redated) {
-                self.done[index].labelled = found[index].is_some();
+                self.done[index].labelled = existing[index].is_some();
             }
             for (index, secret) in changes.unchanged {
                 self.done[index].secret = Some(secret);
@@ -311,7 +311,7 @@ impl ApplyRun<'_> {
                     Ok(_) => item.labelled = true,
                     // An unknown outcome matters more than a rejection.
                     Err(unknown @ CommandRefusal::Unavailable(_)) => failure = Some(unknown),
-                    Err(refused) => failure = failure.or(Some(refused)),
+                    Err(refusal) => failure = failure.or(Some(refusal)),
                 }
             }
             if let Some(failure) = failure {
@@ -352,16 +352,18 @@ impl ApplyRun<'_> {
     /// The commands that add missing labels, each with the index of its item.
     fn label_changes(
         &self,
-        found: &[Option<ExistingSecret>],
+        existing: &[Option<ExistingSecret>],
     ) -> impl Iterator<Item = (usize, Command)> {
-        found.iter().enumerate().filter(|(index, _)| self.done[*index].secret.is_none()).filter_map(
-            |(index, secret)| {
+        existing
+            .iter()
+            .enumerate()
+            .filter(|(index, _)| self.done[*index].secret.is_none())
+            .filter_map(|(index, secret)| {
                 let secret = secret.as_ref()?;
                 let labels = secret.new_labels.clone()?;
                 let expected = secret.revision.index;
                 Some((index, Command::SetSecretLabels { id: secret.id, expected, labels }))
-            },
-        )
+            })
     }
 
     /// Compares the sent values with the stored ones. `equal` is filled even if this fails, because each
@@ -369,7 +371,7 @@ impl ApplyRun<'_> {
     fn compare(
         &self,
         key: &SealingKey,
-        found: &[Option<ExistingSecret>],
+        existing: &[Option<ExistingSecret>],
         equal: &mut EqualValues,
     ) -> Result<Changes, Status> {
         let Self { manager, by, request, .. } = *self;
@@ -377,7 +379,7 @@ impl ApplyRun<'_> {
         let mut opener = InputOpener::new(&manager.input_key, &info);
         let mut changes = Changes::default();
         let mut pairs = KeyPairs::new(manager, by);
-        for (index, (item, secret)) in request.items.iter().zip(found).enumerate() {
+        for (index, (item, secret)) in request.items.iter().zip(existing).enumerate() {
             let is_done = self.done[index].secret.is_some();
             // The values may share one HPKE context. Then each one opens only after the one before it.
             let value = open_sent(

@@ -221,11 +221,12 @@ async fn access(
     mut query: v1::AuditQuestion,
 ) -> Result<v1::AuditAnswer, Status> {
     let actor = std::mem::take(&mut query.actor);
-    let questions = manager.read_scoped(by, |scoped| {
+    let poll_targets = manager.read_scoped(by, |scoped| {
         let secret = scoped.find_secret(&query.secret, LookupIntent::Show);
         secret.map(|secret| nodes_to_poll(scoped.state, secret.id)).unwrap_or_default()
     });
-    let inquiry = HolderReports::gather(manager, &v1::ReadsQuestion::default(), questions).await;
+    let holder_reports =
+        HolderReports::gather(manager, &v1::ReadsQuestion::default(), poll_targets).await;
 
     let mut rows = manager.read_scoped(by, |scoped| {
         let secret =
@@ -237,7 +238,7 @@ async fn access(
                 "no service, node or operator has the name {actor}; check it"
             )));
         }
-        let holders = inquiry.holders(scoped.state, secret);
+        let holders = holder_reports.holders(scoped.state, secret);
         let rows = current_access(scoped.state, by.scope(), secret.id, &holders);
         Ok::<Vec<_>, Status>(rows.into_iter().map(audit_query::access_row).collect())
     })?;

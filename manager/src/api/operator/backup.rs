@@ -43,7 +43,7 @@ pub(super) async fn start(
         return Ok(ReceiverStream::new(receiver));
     }
     authorize_recipients(&manager, &by, &request.recipients)?;
-    let to = encryption_target(&manager, &by, &request)?;
+    let encryption = encryption_target(&manager, &by, &request)?;
     let v1::BackupRequest { recipients, confirms, .. } = request;
 
     let at = clock::now();
@@ -55,7 +55,7 @@ pub(super) async fn start(
     }
 
     // Both deriving a key from the passphrase and the rows need much memory, so one follows the other.
-    let encryptor = tokio::task::spawn_blocking(move || to.encryptor())
+    let encryptor = tokio::task::spawn_blocking(move || encryption.encryptor())
         .await
         .map_err(|error| internal("cannot make the backup", error))?;
     let rows = manager.rows(&by).await?;
@@ -130,10 +130,11 @@ fn encryption_target(
         (Some(_), [_, ..]) => {
             Err(invalid("a backup is encrypted to a passphrase or to recipients, not to both"))
         }
-        (None, all) if all.len() > MAX_RECIPIENTS => {
-            Err(invalid(format!("{} recipients given; the limit is {MAX_RECIPIENTS}", all.len())))
-        }
-        (None, all) => BackupEncryption::recipients(all).map_err(invalid),
+        (None, recipients) if recipients.len() > MAX_RECIPIENTS => Err(invalid(format!(
+            "{} recipients given; the limit is {MAX_RECIPIENTS}",
+            recipients.len()
+        ))),
+        (None, recipients) => BackupEncryption::recipients(recipients).map_err(invalid),
         (Some(input), []) => {
             let exporter = by.subject().exporter();
             let info = input_info(&manager.own.cluster, manager.own.manager.as_str(), exporter);

@@ -87,11 +87,11 @@ pub(super) fn describe(
     secret: &Secret,
     answers: &[(SecretId, BTreeSet<NodeId>, NodeAnswers)],
 ) -> Option<v1::TrialInfo> {
-    let trial = secret.canary.as_ref()?;
-    let canaries = &trial.canaries;
+    let canary_version = secret.canary.as_ref()?;
+    let canaries = &canary_version.canaries;
     Some(v1::TrialInfo {
         untried_services: uncovered_services(scoped, secret.id, canaries).into_iter().collect(),
-        version: trial.version.get(),
+        version: canary_version.version.get(),
         canaries: canaries
             .iter()
             .filter_map(|canary| describe_task(scoped, secret, canary, answers))

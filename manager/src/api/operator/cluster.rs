@@ -75,19 +75,19 @@ async fn raise_level(
 ) -> Reply<()> {
     manager.catch_up(by).await.map_err(Status::unavailable)?;
     let sessions = ClusterSessions::gather(manager, BTreeSet::new()).await;
-    let (members, missing) = manager.view(by, |state| {
-        let missing: Vec<String> = state
+    let (members, blockers) = manager.view(by, |state| {
+        let blockers: Vec<String> = state
             .members()
             .values()
             .filter_map(|member| level_blocker(&sessions, member, level))
             .collect();
-        (state.members().keys().copied().collect(), missing)
+        (state.members().keys().copied().collect(), blockers)
     });
-    if !missing.is_empty() {
+    if !blockers.is_empty() {
         return Err(Status::failed_precondition(format!(
             "not all managers know cluster level {level}: {}. Upgrade or start them, or remove them with 'keyhole \
              manager rm'",
-            missing.join("; ")
+            blockers.join("; ")
         )));
     }
     manager.propose(by, Command::RaiseLevel { level, members }).await?;
@@ -98,9 +98,9 @@ async fn raise_level(
 fn level_blocker(sessions: &ClusterSessions, member: &Member, level: u32) -> Option<String> {
     let name = format!("{} ({})", member.hostname, member.address);
     match (sessions.level(member.id), sessions.version(member.id)) {
-        (Some(known), _) if known >= level => None,
-        (Some(known), Some(version)) => {
-            Some(format!("{name} runs keyhole {version}, which knows levels up to {known}"))
+        (Some(supported), _) if supported >= level => None,
+        (Some(supported), Some(version)) => {
+            Some(format!("{name} runs keyhole {version}, which knows levels up to {supported}"))
         }
         _ => Some(format!("{name} does not answer")),
     }
@@ -124,7 +124,7 @@ pub(super) async fn rotate_keys(
             {
                 continue;
             }
-            Err(refused) => return Err(refused.into()),
+            Err(refusal) => return Err(refusal.into()),
         }
     }
     describe(manager, by).await
@@ -159,7 +159,7 @@ pub(super) async fn rotate_ca(
             {
                 continue;
             }
-            Err(refused) => return Err(refused.into()),
+            Err(refusal) => return Err(refusal.into()),
         }
     }
     describe(manager, by).await
@@ -243,7 +243,7 @@ async fn rotate_token(
             {
                 continue;
             }
-            Err(refused) => return Err(refused.into()),
+            Err(refusal) => return Err(refusal.into()),
         }
     }
     Ok(())

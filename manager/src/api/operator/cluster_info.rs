@@ -24,9 +24,9 @@ pub(super) async fn describe<A: Action>(
     let managers = managers::describe_all(manager, by, Some(&sessions)).await;
     let connected = sessions.connected_count();
     let raft = manager.replica_status(by);
-    let differing = sessions.diverged(manager, by).await;
+    let diverged = sessions.diverged(manager, by).await;
     let lagging = sessions.lagging(manager, by, applied).await;
-    let health = health(&raft, &managers, &sessions, &differing, &lagging);
+    let health = health(&raft, &managers, &sessions, &diverged, &lagging);
     manager.view_cluster(by, |state, cluster| {
         let connected = u32::try_from(connected).unwrap_or(u32::MAX);
         Ok(v1::ClusterInfo { managers, connected, health, ..info(manager, state, cluster, &raft) })
@@ -47,7 +47,7 @@ fn health(
     raft: &RaftStatus,
     managers: &[v1::ManagerInfo],
     sessions: &ClusterSessions,
-    differing: &[u64],
+    diverged: &[u64],
     lagging: &[u64],
 ) -> String {
     let voters = managers.iter().filter(|manager| manager.voter).map(|manager| manager.member);
@@ -58,7 +58,7 @@ fn health(
         return "no manager leads: nothing can be changed; running tasks keep their secrets"
             .to_owned();
     }
-    if let [first, ..] = differing {
+    if let [first, ..] = diverged {
         return format!(
             "manager {first} has other secrets or settings than manager {}, which should never happen; see 'Managers \
              differ' in docs/MANAGERS.md",
@@ -120,7 +120,7 @@ fn manager_problems(
 
 fn info(manager: &Manager, state: &State, cluster: &Cluster, raft: &RaftStatus) -> v1::ClusterInfo {
     let count = |number: usize| u32::try_from(number).unwrap_or(u32::MAX);
-    let own = manager.tls.identity();
+    let identity = manager.tls.identity();
     v1::ClusterInfo {
         id: cluster.id.to_string(),
         incarnation: cluster.incarnation,
@@ -134,8 +134,8 @@ fn info(manager: &Manager, state: &State, cluster: &Cluster, raft: &RaftStatus) 
         value_bytes: state.value_bytes(),
         certificate_seconds: cluster.certificate_seconds,
         ca_expires_at: ca::expires_at(&cluster.ca_certificate).saturating_mul(1_000_000_000),
-        certificate_expires_at: own
-            .map_or(0, |own| own.subject().not_after)
+        certificate_expires_at: identity
+            .map_or(0, |identity| identity.subject().not_after)
             .saturating_mul(1_000_000_000),
         secrets: count(state.secrets().len()),
         services: count(state.services().len()),

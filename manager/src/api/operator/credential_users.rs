@@ -15,14 +15,19 @@ pub(super) async fn usage(
     id: SecretId,
     version: Option<Version>,
 ) -> v1::RotateAtSourceReply {
-    let questions = manager.view(by, |state| nodes_to_poll(state, id));
-    let inquiry = HolderReports::gather(manager, &v1::ReadsQuestion::default(), questions).await;
+    let poll_targets = manager.view(by, |state| nodes_to_poll(state, id));
+    let holder_reports =
+        HolderReports::gather(manager, &v1::ReadsQuestion::default(), poll_targets).await;
     manager.read_scoped(by, |scoped| {
         let Some(secret) = scoped.state.secrets().get(&id) else { return Default::default() };
-        let holders = inquiry.holders(scoped.state, secret);
+        let holders = holder_reports.holders(scoped.state, secret);
         v1::RotateAtSourceReply {
             needed_by: revocation_blockers(scoped, secret, version, holders).join("; "),
-            is_current_read: is_current_read(scoped.state, &inquiry.reports(scoped.state), secret),
+            is_current_read: is_current_read(
+                scoped.state,
+                &holder_reports.reports(scoped.state),
+                secret,
+            ),
             ..Default::default()
         }
     })

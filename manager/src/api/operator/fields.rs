@@ -83,7 +83,7 @@ async fn find_or_create<A: OperatorAction>(
             {
                 attempt += 1
             }
-            Err(refused) => return Err(refused.into()),
+            Err(refusal) => return Err(refusal.into()),
         }
     }
 }

@@ -30,7 +30,7 @@ pub(super) struct KeyPairs<'a, A: OperatorAction> {
     /// The keys in the new versions.
     after: BTreeMap<SecretId, PublicKeys>,
     /// The pairs that are broken already.
-    known: Vec<Mismatch>,
+    already_broken: Vec<Mismatch>,
 }
 
 /// The pairs that are broken after a command.
@@ -44,14 +44,16 @@ pub(super) struct BrokenPairs {
 
 impl<'a, A: OperatorAction> KeyPairs<'a, A> {
     pub(super) fn new(manager: &'a Manager, by: &'a Authorized<A>) -> Self {
-        let known = manager.view(by, |state| state.mismatches().to_vec());
-        Self { manager, by, before: BTreeMap::new(), after: BTreeMap::new(), known }
+        let already_broken = manager.view(by, |state| state.mismatches().to_vec());
+        Self { manager, by, before: BTreeMap::new(), after: BTreeMap::new(), already_broken }
     }
 
     /// Records that the command sets a secret to `value`. Call this for unchanged values too.
     pub(super) fn add_value(&mut self, id: SecretId, value: &SecretBytes) -> Result<(), Status> {
         let before = self.current_keys(id)?;
-        if before != PublicKeys::default() || self.known.iter().any(|pair| pair.involves(id)) {
+        if before != PublicKeys::default()
+            || self.already_broken.iter().any(|pair| pair.involves(id))
+        {
             self.before.insert(id, before);
             self.after.insert(id, PublicKeys::parse(value.as_slice()));
         }
@@ -65,8 +67,8 @@ impl<'a, A: OperatorAction> KeyPairs<'a, A> {
         items: impl IntoIterator<Item = &'i RotateItem>,
         force: bool,
     ) -> Result<BrokenPairs, Status> {
-        self.known.retain(|pair| self.after.keys().any(|id| pair.involves(*id)));
-        if self.before == self.after && self.known.is_empty() {
+        self.already_broken.retain(|pair| self.after.keys().any(|id| pair.involves(*id)));
+        if self.before == self.after && self.already_broken.is_empty() {
             return Ok(BrokenPairs::default());
         }
         let changed = self.after.keys().copied().collect();
@@ -81,7 +83,13 @@ impl<'a, A: OperatorAction> KeyPairs<'a, A> {
             broken.warnings.push(warning);
             if !(force && self.is_dissolved(certificate, key)) {
                 broken.mismatches.extend(self.manager.view(self.by, |state| {
-                    mismatch_record(state, &self.known, [certificate, key], &versions, force)
+                    mismatch_record(
+                        state,
+                        &self.already_broken,
+                        [certificate, key],
+                        &versions,
+                        force,
+                    )
                 }));
             }
         }
@@ -96,8 +104,11 @@ impl<'a, A: OperatorAction> KeyPairs<'a, A> {
                 keys.entry(key).or_default().push(*id);
             }
         }
-        let mut pairs: BTreeSet<_> =
-            self.known.iter().map(|pair| (pair.certificate.secret, pair.key.secret)).collect();
+        let mut pairs: BTreeSet<_> = self
+            .already_broken
+            .iter()
+            .map(|pair| (pair.certificate.secret, pair.key.secret))
+            .collect();
         for (certificate, before) in &self.before {
             let matching =
                 before.from_certificates.iter().filter_map(|key| keys.get(key)).flatten();
@@ -120,8 +131,10 @@ impl<'a, A: OperatorAction> KeyPairs<'a, A> {
         force: bool,
     ) -> Result<Option<(SecretId, String)>, Status> {
         let next = |id| self.after.get(&id).or_else(|| self.before.get(&id));
-        let (Some(first), Some(second)) = (next(certificate), next(key)) else { return Ok(None) };
-        if first.matches_key(second) {
+        let (Some(certificate_half), Some(key_half)) = (next(certificate), next(key)) else {
+            return Ok(None);
+        };
+        if certificate_half.matches_key(key_half) {
             return Ok(None);
         }
 
@@ -135,8 +148,8 @@ impl<'a, A: OperatorAction> KeyPairs<'a, A> {
         // The two files may also have been swapped.
         let replaces_both = self.after.contains_key(&certificate)
             && self.after.contains_key(&key)
-            && [first, second].iter().any(|keys| !keys.from_certificates.is_empty())
-            && [first, second].iter().any(|keys| keys.from_private_key.is_some());
+            && [certificate_half, key_half].iter().any(|keys| !keys.from_certificates.is_empty())
+            && [certificate_half, key_half].iter().any(|keys| keys.from_private_key.is_some());
         if replaces_both && !force {
             return Err(Status::failed_precondition(format!(
                 "{pair} would no longer match, so nothing was changed; check the files, or add --force"

@@ -177,12 +177,12 @@ async fn prepare_vote_removal<A: Action>(
                 }
                 return Ok(voters);
             }
-            Err(refused) => {
+            Err(refusal) => {
                 let may_still_answer = voting
                     .iter()
                     .any(|id| !reached.contains(id) && silence(id) < UNREACHABLE_AFTER);
                 if !may_still_answer {
-                    return Err(rejected(&refused));
+                    return Err(rejected(&refusal));
                 }
             }
         }

@@ -101,10 +101,10 @@ pub(super) async fn renew(
         return Err(invalid("the request is for another key than the operator's"));
     }
     let not_after = clock::unix_seconds().saturating_add(operator.seconds);
-    let shown = manager.view_cluster(by, |_, cluster| {
+    let caller_ca = manager.view_cluster(by, |_, cluster| {
         Ok(ca_number_for_authority(cluster, by.subject().authority()))
     })?;
-    manager.propose(by, Command::RenewOperator { id, not_after, ca_number: shown }).await?;
+    manager.propose(by, Command::RenewOperator { id, not_after, ca_number: caller_ca }).await?;
     // After the renewal, the operator trusts only the current root CA, and may call again at once.
     // So this manager first waits until it has a certificate of that CA itself.
     wait_for_current_certificate(manager, by).await?;

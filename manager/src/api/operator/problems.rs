@@ -41,7 +41,7 @@ pub(crate) async fn list<A: Action>(
 ) -> Result<v1::ProblemList, Status> {
     let nodes: BTreeSet<NodeId> = manager.view(by, |state| state.nodes().keys().copied().collect());
     let revoked = manager.view(by, revoked_secrets).iter().map(ToString::to_string).collect();
-    let question = v1::ReadsQuestion { revoked, ..Default::default() };
+    let request = v1::ReadsQuestion { revoked, ..Default::default() };
     let cluster = async {
         if viewer.sees_cluster {
             cluster_info::describe(manager, by).await.map(Some)
@@ -52,7 +52,7 @@ pub(crate) async fn list<A: Action>(
     let (cluster, sessions, answers) = tokio::join!(
         cluster,
         ClusterSessions::gather_detailed(manager),
-        node_reports::poll_nodes(manager, question, &nodes)
+        node_reports::poll_nodes(manager, request, &nodes)
     );
     let cluster = cluster?;
 
@@ -238,8 +238,8 @@ fn add_secret(secret: &Secret, facts: &mut ProblemFacts) {
     }
     if let Some(origin) = &secret.origin {
         facts.sections.entry(origin.item.section.clone()).or_default();
-        if let Some(taken) = origin.taken.filter(|taken| *taken != secret.current) {
-            facts.behind_store.push((secret.name.clone(), taken));
+        if let Some(synced_version) = origin.taken.filter(|version| *version != secret.current) {
+            facts.behind_store.push((secret.name.clone(), synced_version));
         }
     }
 }

@@ -24,15 +24,15 @@ pub(super) struct ValueWarnings(BTreeMap<String, Vec<String>>);
 
 impl ValueWarnings {
     /// Returns when a value expires, and warns if it seems to contain an unreadable certificate.
-    /// `explicit` is the protobuf field for `--expires`.
+    /// `expires_at_nanos` is the protobuf field for `--expires`.
     pub(super) fn check_expiry(
         &mut self,
         id: SecretId,
         name: &str,
         value: &SecretBytes,
-        explicit: u64,
+        expires_at_nanos: u64,
     ) -> Option<Timestamp> {
-        let expires = expiry::value_expiry(value.as_slice(), explicit);
+        let expires = expiry::value_expiry(value.as_slice(), expires_at_nanos);
         if expires.is_none() && has_unreadable_certificate(value.as_slice()) {
             let text = format!(
                 "{name} seems to have a certificate, but its end cannot be read; to be warned in time, give it \

@@ -8,7 +8,9 @@ use std::fmt::Display;
 
 use keyhole_domain::{MAX_RESULTS_BYTES, ParsedTemplate, Placeholder, SecretId, ValueKey, Version};
 use keyhole_proto::v1;
-use keyhole_render::{RenderedTemplate, TemplateRenderError, is_single_line, render_template};
+use keyhole_render::{
+    RenderedTemplate, TemplateRenderError, is_one_terminated_line, render_template,
+};
 use keyhole_secmem::SecretBytes;
 use keyhole_state::plan::results::RenderBudget;
 use keyhole_state::plan::results::{PendingResult, StoredTemplate, affected_templates};
@@ -34,7 +36,7 @@ pub(super) enum RenderError {
     Blocked {
         template: SecretId,
         input: SecretId,
-        why: String,
+        reason: String,
     },
     Other(Status),
 }
@@ -48,7 +50,7 @@ impl From<Status> for RenderError {
 impl From<RenderError> for Status {
     fn from(error: RenderError) -> Self {
         match error {
-            RenderError::Blocked { why, .. } => Self::failed_precondition(why),
+            RenderError::Blocked { reason, .. } => Self::failed_precondition(reason),
             RenderError::Other(status) => status,
         }
     }
@@ -82,7 +84,9 @@ pub(super) fn render_one<A: OperatorAction>(
     };
     let rendered = render_template(template, open).map_err(|error| match error {
         TemplateRenderError::Input(status) => status.into(),
-        TemplateRenderError::Value(placeholder, fault) => blocked(pending, placeholder, &fault),
+        TemplateRenderError::Value(placeholder, fault) => {
+            blocked_error(pending, placeholder, &fault)
+        }
         TemplateRenderError::Lock(error) => internal("cannot fill a template", error).into(),
     })?;
     let warnings = warnings(pending, &rendered);
@@ -94,7 +98,7 @@ fn warnings(pending: &PendingResult, rendered: &RenderedTemplate<'_>) -> Vec<Str
         if rendered.value.is_empty() {
             return vec![format!("{field} is empty")];
         }
-        if is_single_line(&rendered.value) {
+        if is_one_terminated_line(&rendered.value) {
             return vec![format!(
                 "{field} ends with a newline, which programs get as a part of the value"
             )];
@@ -107,13 +111,13 @@ fn warnings(pending: &PendingResult, rendered: &RenderedTemplate<'_>) -> Vec<Str
     let newline =
         "ends with a newline, which is now inside a line; add | trim, or use --trim-newline";
     let mut warnings = Vec::new();
-    for (placeholders, what) in
+    for (placeholders, problem) in
         [(&rendered.newlines, newline), (&rendered.empty_fields, "has an empty field here")]
     {
         let first = placeholders
             .iter()
             .find(|placeholder| !is_rotation || pending.inputs[placeholder.input].is_new);
-        warnings.extend(first.map(|placeholder| pending.describe(placeholder, &what)));
+        warnings.extend(first.map(|placeholder| pending.describe(placeholder, &problem)));
     }
     warnings
 }
@@ -124,10 +128,10 @@ fn refuse_empty_field(pending: &PendingResult) -> Result<(), RenderError> {
     let Some((field, input)) = pending.field_label().zip(pending.inputs.first()) else {
         return Ok(());
     };
-    let why = format!(
+    let reason = format!(
         "{field} would become empty, and a service has it; if that is right, write it with --allow-empty"
     );
-    Err(RenderError::Blocked { template: pending.key.secret, input: input.key.secret, why })
+    Err(RenderError::Blocked { template: pending.key.secret, input: input.key.secret, reason })
 }
 
 pub(super) fn seal(
@@ -139,11 +143,15 @@ pub(super) fn seal(
     Ok(RotateItem { id, version, value: key.seal(pending.key, value)? })
 }
 
-fn blocked(pending: &PendingResult, placeholder: &Placeholder, fault: &dyn Display) -> RenderError {
+fn blocked_error(
+    pending: &PendingResult,
+    placeholder: &Placeholder,
+    fault: &dyn Display,
+) -> RenderError {
     RenderError::Blocked {
         template: pending.key.secret,
         input: pending.blamed_input(placeholder),
-        why: pending.describe(placeholder, fault),
+        reason: pending.describe(placeholder, fault),
     }
 }
 

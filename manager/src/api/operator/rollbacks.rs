@@ -64,7 +64,7 @@ async fn roll_back(
 ) -> Reply<Vec<v1::SecretChanged>> {
     let mut attempt = 1;
     loop {
-        let _turn = results::retry_lock(manager, attempt).await;
+        let _retry_guard = results::retry_lock(manager, attempt).await;
         let plan = manager
             .view(by, |state| RollbackPlan::new(state, requested))
             .map_err(|e| rejected(&e))?;
@@ -98,7 +98,7 @@ async fn roll_back(
             {
                 attempt += 1
             }
-            Err(refused) => return Err(refused.into()),
+            Err(refusal) => return Err(refusal.into()),
         }
     }
 }

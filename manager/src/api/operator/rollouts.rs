@@ -124,17 +124,18 @@ pub(super) async fn problems<A: Action>(
         older.retain(|rollout| {
             rollout.progress.needs_attention() || !rollout.progress.restarts.is_empty()
         });
-        let [recent, older] =
-            [visible, older].map(|all| Vec::from_iter(all.iter().map(|rollout| rollout.service)));
+        let [recent, older] = [visible, older]
+            .map(|rollouts| Vec::from_iter(rollouts.iter().map(|rollout| rollout.service)));
         (recent, unobserved(state, &older))
     });
     observed.extend(observe(manager, by, &recent, Purpose::Show).await);
     manager.view(by, |state| {
         let viewer = state.scoped_to(scope);
         let lines =
-            observed.iter().filter_map(|ObservedRollout { rollout, observation: seen, .. }| {
+            observed.iter().filter_map(|ObservedRollout { rollout, observation, .. }| {
                 Some(
-                    Report::new(viewer, viewer.service(rollout.service)?, rollout, seen).problems(),
+                    Report::new(viewer, viewer.service(rollout.service)?, rollout, observation)
+                        .problems(),
                 )
             });
         lines.flatten().collect()

@@ -44,8 +44,8 @@ pub(super) async fn request_rotation(
             .collect::<Result<_, _>>()
             .map_err(|e| rejected(&e))
     })?;
-    let all = ids.iter().copied().collect();
-    manager.propose(by, Command::AskRotation { ids: all, now: request.now }).await?;
+    let id_list = ids.iter().copied().collect();
+    manager.propose(by, Command::AskRotation { ids: id_list, now: request.now }).await?;
     let mut asked = visible_rotations(manager, by);
     asked.rotations.retain(|rotation| rotation.secret.parse().is_ok_and(|id| ids.contains(&id)));
     Ok(asked)
@@ -189,10 +189,10 @@ async fn begin_run(
     let applied = propose_step(manager, by, name, SourceStep::Begin { name: name.clone() }).await?;
     Ok(manager.view(by, |state| {
         let rotation = state.secret_id(name).and_then(|id| state.rotations().get(&id));
-        let living = rotation.into_iter().flat_map(Rotation::unrevoked);
-        let keep = living.map(|(_, credential)| credential.id.clone()).collect();
-        let all = rotation.into_iter().flat_map(|rotation| rotation.credentials.values());
-        let known = all.map(|credential| credential.id.clone()).collect();
+        let unrevoked = rotation.into_iter().flat_map(Rotation::unrevoked);
+        let keep = unrevoked.map(|(_, credential)| credential.id.clone()).collect();
+        let credentials = rotation.into_iter().flat_map(|rotation| rotation.credentials.values());
+        let known = credentials.map(|credential| credential.id.clone()).collect();
         v1::RotateAtSourceReply {
             run: format_run(state, applied.revision),
             keep,
@@ -207,7 +207,7 @@ async fn revoke(
     manager: &Manager,
     by: &Authorized<act::RotateAtSource>,
     id: SecretId,
-    End { version, now, only_ask, unused }: End,
+    End { version, now: is_immediate, only_ask, unused }: End,
 ) -> Reply<v1::RotateAtSourceReply> {
     if version == 0 && only_ask {
         return Ok(usage(manager, by, id, None).await);
@@ -218,7 +218,7 @@ async fn revoke(
         Some(matches!(credential.life, CredentialStatus::Revoking { .. }))
     });
     let mut reply = v1::RotateAtSourceReply::default();
-    if !now && is_decided != Some(true) {
+    if !is_immediate && is_decided != Some(true) {
         if !unused {
             reply = usage(manager, by, id, Some(version)).await;
         }
@@ -228,7 +228,7 @@ async fn revoke(
         }
     }
     if !only_ask && reply.needed_by.is_empty() {
-        let step = SourceStep::Ending { version, now };
+        let step = SourceStep::Ending { version, now: is_immediate };
         let applied = manager.propose(by, Command::RotateAtSource { id, step }).await?;
         reply.run = manager.view(by, |state| format_run(state, applied.revision));
     }
@@ -256,7 +256,7 @@ async fn deliver(
     let run = manager.view(by, |state| parse_run(state, &delivery.run)).map_err(to_status)?;
     let mut attempt = 1;
     loop {
-        let _turn = results::retry_lock(manager, attempt).await;
+        let _retry_guard = results::retry_lock(manager, attempt).await;
         let next = manager.view(by, |state| {
             state.secrets().get(&id).map_or(Version::FIRST, |secret| secret.last.next())
         });
@@ -285,8 +285,8 @@ async fn deliver(
             Ok(applied) => {
                 let expiring = expires.map(|at| ExpiringVersion { id, version: next, at });
                 // The role `rotator` may not change labels.
-                let own = Authorized::for_own_work(manager.own.member);
-                record_expiries(manager, &own, expiring.into_iter().collect()).await;
+                let by_manager = Authorized::for_own_work(manager.own.member);
+                record_expiries(manager, &by_manager, expiring.into_iter().collect()).await;
                 return secret_changed(manager, by, &applied).map(|changed| report.add_to(changed));
             }
             Err(CommandRefusal::Rejected(rejection))
@@ -294,7 +294,7 @@ async fn deliver(
             {
                 attempt += 1;
             }
-            Err(refused) => return Err(refused.into()),
+            Err(refusal) => return Err(refusal.into()),
         }
     }
 }

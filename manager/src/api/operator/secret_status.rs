@@ -33,7 +33,7 @@ pub(super) async fn secret_status(
     by: &Authorized<act::SecretStatus>,
     request: v1::ObjectRequest,
 ) -> Result<v1::SecretDelivery, Status> {
-    let (poll, questions, is_rotated) = manager.read_scoped(by, |scoped| {
+    let (poll, poll_targets, is_rotated) = manager.read_scoped(by, |scoped| {
         let secret =
             scoped.find_secret(&request.object, LookupIntent::Show).map_err(|e| rejected(&e))?;
         let canaries = secret.canary.iter().flat_map(|trial| &trial.canaries);
@@ -45,33 +45,34 @@ pub(super) async fn secret_status(
         ))
     })?;
 
-    let reports =
+    let sessions =
         if is_rotated { Some(ClusterSessions::gather_detailed(manager).await) } else { None };
-    let inquiry = HolderReports::gather(manager, &poll, questions).await;
+    let holder_reports = HolderReports::gather(manager, &poll, poll_targets).await;
     manager.read_scoped(by, |scoped| {
         let secret =
             scoped.find_secret(&request.object, LookupIntent::Show).map_err(|e| rejected(&e))?;
-        let holders = inquiry.holders(scoped.state, secret);
-        let (tasks, hidden) = rows::task_rows(scoped, secret, &inquiry, &holders);
+        let holders = holder_reports.holders(scoped.state, secret);
+        let (tasks, hidden) = rows::task_rows(scoped, secret, &holder_reports, &holders);
         let mut status = v1::SecretDelivery {
             id: secret.id.to_string(),
             name: secret.name.to_string(),
             current: secret.current.get(),
             previous: scoped.state.rollback_target(secret.id).map_or(0, Version::get),
-            trial: canaries::describe(scoped, secret, &inquiry.answers),
+            trial: canaries::describe(scoped, secret, &holder_reports.answers),
             revision: Some(revision_out(scoped.state.revision())),
             tasks,
             hidden,
-            rotator: reports.and_then(|reports| reports.rotators().remove(&secret.name).cloned()),
+            rotator: sessions
+                .and_then(|sessions| sessions.rotators().remove(&secret.name).cloned()),
             idle: holders.iter().filter_map(|holder| idle_holder(scoped, secret, holder)).collect(),
             ..Default::default()
         };
 
-        for (carrier, asked, answers) in &inquiry.answers {
+        for (carrier, polled_nodes, answers) in &holder_reports.answers {
             let Some(carrier) = scoped.state.secrets().get(carrier) else { continue };
             // A later change of another input is not this secret's fault.
             if scoped.state.cause_of(carrier.id) == secret.id || carrier.id == secret.id {
-                add_exits(&mut status, scoped, carrier, asked, answers);
+                add_exits(&mut status, scoped, carrier, polled_nodes, answers);
             }
         }
         // A program with several results of this secret has exited only once.
@@ -115,7 +116,7 @@ fn add_exits(
     status: &mut v1::SecretDelivery,
     scoped: ScopedState<'_>,
     carrier: &Secret,
-    asked: &BTreeSet<NodeId>,
+    polled_nodes: &BTreeSet<NodeId>,
     answers: &NodeAnswers,
 ) {
     let state = scoped.state;
@@ -135,7 +136,7 @@ fn add_exits(
     }
     for task in recently_ended(state, carrier) {
         let is_silent = task.claimed_at < carrier.current_since()
-            && asked.contains(&task.node)
+            && polled_nodes.contains(&task.node)
             && answers.get(task.node).is_none_or(|answer| {
                 let ends_lost_at = answer.lost.map_or(0, |lost| lost.ends_at);
                 !answer.complete || ends_lost_at > carrier.current_since().0

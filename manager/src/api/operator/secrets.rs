@@ -76,7 +76,7 @@ pub(super) async fn create(
             {
                 attempt += 1
             }
-            Err(refused) => return Err(refused.into()),
+            Err(refusal) => return Err(refusal.into()),
         }
     }
 }
@@ -91,7 +91,7 @@ pub(super) async fn rotate(
     }
     let mut attempt = 1;
     loop {
-        let _turn = results::retry_lock(manager, attempt).await;
+        let _retry_guard = results::retry_lock(manager, attempt).await;
         let SealedRotation { items, mismatches, expiring, mut warnings } =
             seal_rotation(manager, by, &request)?;
         let empty = EmptyValue::policy(manager, by, request.allow_empty);
@@ -114,7 +114,7 @@ pub(super) async fn rotate(
             {
                 attempt += 1;
             }
-            Err(refused) => return Err(refused.into()),
+            Err(refusal) => return Err(refusal.into()),
         }
     }
 }
@@ -206,7 +206,7 @@ pub(super) async fn remove(
         Err(CommandRefusal::Rejected(rejection)) => Err(to_status(
             manager.read_scoped(by, |scoped| explain_rejection(scoped, id, rejection)),
         )),
-        Err(refused) => Err(refused.into()),
+        Err(refusal) => Err(refusal.into()),
     }
 }
 
@@ -230,7 +230,7 @@ async fn forget_previous(
             {
                 attempt += 1;
             }
-            Err(refused) => return Err(refused.into()),
+            Err(refusal) => return Err(refusal.into()),
         }
     }
     Ok(names)

@@ -83,9 +83,9 @@ fn check_fields(
     by: &By,
     request: &v1::ApplyServicesRequest,
 ) -> Result<Vec<Vec<String>>, Fault> {
-    let mut all = Vec::new();
+    let mut warnings_by_service = Vec::new();
     for (service, wanted) in (0..).zip(&request.services) {
-        let mut found = Vec::new();
+        let mut service_warnings = Vec::new();
         for (index, grant) in (0..).zip(&wanted.grants) {
             let Some(key) = &grant.field else { continue };
             let fault = |status: Status| Fault {
@@ -97,13 +97,13 @@ fn check_fields(
                 plan_field(manager, by, grant, key).map_err(fault)?
             {
                 let checked = manager.check_batch(by, vec![Command::WriteTemplate(template)]);
-                checked.map_err(|refused| fault(refused.into()))?;
-                found.extend(warnings);
+                checked.map_err(|refusal| fault(refusal.into()))?;
+                service_warnings.extend(warnings);
             }
         }
-        all.push(found);
+        warnings_by_service.push(service_warnings);
     }
-    Ok(all)
+    Ok(warnings_by_service)
 }
 
 fn plan(manager: &Manager, by: &By, request: &v1::ApplyServicesRequest) -> Result<FilePlan, Fault> {

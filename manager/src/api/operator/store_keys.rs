@@ -90,17 +90,22 @@ async fn reveal_unlock_key(
     }
     manager.propose(by, Command::ShowUnlockKey).await?;
 
-    let failed = |error: &dyn std::fmt::Display| internal("cannot open the unlock key", error);
+    let internal_error =
+        |error: &dyn std::fmt::Display| internal("cannot open the unlock key", error);
     let (key, number) = manager.view_cluster(by, |_, cluster| {
-        let key = open_unlock_key(manager, cluster).map_err(|error| failed(&error))?;
+        let key = open_unlock_key(manager, cluster).map_err(|error| internal_error(&error))?;
         Ok((key, cluster.store_keys.number))
     })?;
-    let text = unlock_key_text(&key).map_err(|error| failed(&error))?;
-    let own = &manager.own;
-    let info =
-        SealInfo::new(Protocol::ManagerToCli, &own.cluster, own.manager.as_str(), "operator");
+    let text = unlock_key_text(&key).map_err(|error| internal_error(&error))?;
+    let identity = &manager.own;
+    let info = SealInfo::new(
+        Protocol::ManagerToCli,
+        &identity.cluster,
+        identity.manager.as_str(),
+        "operator",
+    );
     let sealed = seal_one(&recipient, &info, &Aad::new().text("unlock key"), &text)
-        .map_err(|error| failed(&error))?;
+        .map_err(|error| internal_error(&error))?;
     let key = v1::SealedInput { enc: sealed.enc.into(), ciphertext: sealed.ciphertext.into() };
     Ok(v1::UnlockKeyReply { key: Some(key), number })
 }
@@ -122,7 +127,7 @@ async fn renew<A: Action>(
             {
                 continue;
             }
-            Err(refused) => return Err(refused.into()),
+            Err(refusal) => return Err(refusal.into()),
         }
     }
     Ok(())

@@ -94,11 +94,11 @@ fn admitted_task_state(
     if !session.connected {
         return ("Unreachable", "its node is not connected".to_owned());
     }
-    let wanted =
+    let assigned_grants =
         entitled.map(|assigned| assigned.grants.iter().map(|grant| grant.id).collect::<Vec<_>>());
-    let shown =
+    let served_grants =
         session.shown.task(task.id).map(|grants| grants.into_iter().map(|(id, _)| id).collect());
-    if wanted == shown {
+    if assigned_grants == served_grants {
         ("Running", String::new())
     } else {
         ("Pending", "its node has not confirmed the task's secrets yet".to_owned())

@@ -47,12 +47,12 @@ pub(super) async fn apply(
 
     let mut done = Replies::new();
     for attempt in 1.. {
-        let _turn = results::retry_lock(manager, attempt).await;
+        let _retry_guard = results::retry_lock(manager, attempt).await;
         let (replies, commands) = plan_writes(manager, by, request, &mut done)?;
         let commands = match manager.check_batch(by, commands) {
             Ok(commands) => commands,
-            Err(refused) if should_retry(&refused, attempt) => continue,
-            Err(refused) => return Err(refused.into()),
+            Err(refusal) if should_retry(&refusal, attempt) => continue,
+            Err(refusal) => return Err(refusal.into()),
         };
         if request.dry_run {
             done.extend(replies);
@@ -60,8 +60,8 @@ pub(super) async fn apply(
         }
         match propose_writes(manager, by, replies, commands, &mut done).await {
             Ok(()) => break,
-            Err(refused) if should_retry(&refused, attempt) => continue,
-            Err(refused) => return Err(report_partial_failure(refused.into(), &done)),
+            Err(refusal) if should_retry(&refusal, attempt) => continue,
+            Err(refusal) => return Err(report_partial_failure(refusal.into(), &done)),
         }
     }
     Ok(v1::SecretsApplied { items: done.into_values().collect() })
@@ -117,8 +117,8 @@ async fn propose_writes(
     Ok(())
 }
 
-fn should_retry(refused: &CommandRefusal, attempt: usize) -> bool {
-    let CommandRefusal::Rejected(rejection) = refused else { return false };
+fn should_retry(refusal: &CommandRefusal, attempt: usize) -> bool {
+    let CommandRefusal::Rejected(rejection) = refusal else { return false };
     attempt < MAX_PROPOSE_ATTEMPTS
         && (results::lost_race(rejection)
             || matches!(rejection, Rejection::OutOfSequence { .. } | Rejection::Exists { .. }))

@@ -118,12 +118,12 @@ pub(super) fn open_stored<A: OperatorAction>(
     value_key: ValueKey,
     sealed: &SealedValue,
 ) -> Reply<SecretBytes> {
-    let failed = |error: &dyn Display| internal("cannot open a stored value", error);
+    let internal_error = |error: &dyn Display| internal("cannot open a stored value", error);
     let (cluster, key) = manager.view_cluster(by, |_, cluster| {
         Ok((cluster.id, manager.keyring.key(cluster, sealed.epoch)))
     })?;
-    let key = key.map_err(|error| failed(&error))?;
-    open_value(&key, &cluster, value_key, sealed).map_err(|error| failed(&error))
+    let key = key.map_err(|error| internal_error(&error))?;
+    open_value(&key, &cluster, value_key, sealed).map_err(|error| internal_error(&error))
 }
 
 /// Whether a stored version equals `value`. A pruned version equals nothing.

@@ -33,11 +33,11 @@ pub(super) async fn complete(
     }
 
     let ids: Vec<SecretId> = rows.keys().copied().collect();
-    let mut inquiries = stream::iter(ids)
+    let mut polls = stream::iter(ids)
         .map(|id| async move { (id, holders_of(manager, by, id).await) })
         .buffered(CONCURRENT_SECRETS);
     let mut notes = BTreeMap::new();
-    while let Some((id, holders)) = inquiries.next().await {
+    while let Some((id, holders)) = polls.next().await {
         let Some(secret) = manager.view(by, |state| state.secrets().get(&id).cloned()) else {
             continue;
         };
@@ -67,16 +67,16 @@ pub(super) async fn complete(
 }
 
 async fn holders_of(manager: &Manager, by: &By, id: SecretId) -> Vec<Holder> {
-    let questions = manager.view(by, |state| nodes_to_poll(state, id));
+    let poll_targets = manager.view(by, |state| nodes_to_poll(state, id));
     // After a backup, most secrets are on no node.
-    let inquiry = if questions.is_empty() {
+    let holder_reports = if poll_targets.is_empty() {
         None
     } else {
-        Some(HolderReports::gather(manager, &v1::ReadsQuestion::default(), questions).await)
+        Some(HolderReports::gather(manager, &v1::ReadsQuestion::default(), poll_targets).await)
     };
-    manager.view(by, |state| match (state.secrets().get(&id), &inquiry) {
+    manager.view(by, |state| match (state.secrets().get(&id), &holder_reports) {
         (None, _) => Vec::new(),
-        (Some(secret), Some(inquiry)) => inquiry.holders(state, secret),
+        (Some(secret), Some(holder_reports)) => holder_reports.holders(state, secret),
         (Some(secret), None) => holders(state, &Reports::new(), secret),
     })
 }

@@ -24,7 +24,7 @@ struct RowKey<'a> {
 struct Rows<'a> {
     scoped: ScopedState<'a>,
     secret: &'a Secret,
-    inquiry: &'a HolderReports,
+    holder_reports: &'a HolderReports,
     reads: HashMap<SecretId, HashMap<(NodeId, TaskId), &'a v1::SecretReads>>,
 }
 
@@ -32,7 +32,7 @@ struct Rows<'a> {
 pub(super) fn task_rows<'a>(
     scoped: ScopedState<'a>,
     secret: &'a Secret,
-    inquiry: &'a HolderReports,
+    holder_reports: &'a HolderReports,
     holders: &'a [Holder],
 ) -> (Vec<v1::TaskDelivery>, u32) {
     let mut holders_by_row: BTreeMap<RowKey<'_>, Vec<&Holder>> = BTreeMap::new();
@@ -42,24 +42,25 @@ pub(super) fn task_rows<'a>(
         holders_by_row.entry(key).or_default().push(holder);
     }
 
-    let reads = inquiry.answers.iter().map(|(carrier, _, answers)| (*carrier, answers.by_task()));
-    let rows = Rows { scoped, secret, inquiry, reads: reads.collect() };
-    let mut all = rows.granted(&mut holders_by_row);
+    let reads =
+        holder_reports.answers.iter().map(|(carrier, _, answers)| (*carrier, answers.by_task()));
+    let rows = Rows { scoped, secret, holder_reports, reads: reads.collect() };
+    let mut entries = rows.granted(&mut holders_by_row);
     let (task_holders, node_holders): (Vec<_>, Vec<_>) =
         holders_by_row.into_iter().partition(|(key, _)| key.task.is_some());
-    all.extend(task_holders.iter().map(|(key, holders)| rows.without_grant(*key, holders)));
+    entries.extend(task_holders.iter().map(|(key, holders)| rows.without_grant(*key, holders)));
     // A node needs an entry of its own only if none of its tasks stands for it.
-    let doubtful = all.iter().filter(|row| !row.connected || row.outdated() != v1::Verdict::No);
+    let doubtful = entries.iter().filter(|row| !row.connected || row.outdated() != v1::Verdict::No);
     let mut listed: BTreeSet<_> =
         doubtful.map(|row| (row.node.clone(), row.service.clone())).collect();
     for (key, holders) in &node_holders {
         if listed.insert((key.node.to_string(), key.service.to_owned())) {
-            all.push(rows.without_grant(*key, holders));
+            entries.push(rows.without_grant(*key, holders));
         }
     }
 
     let (visible, hidden): (Vec<_>, Vec<_>) =
-        all.into_iter().partition(|row| scoped.has_service_named(&row.service));
+        entries.into_iter().partition(|row| scoped.has_service_named(&row.service));
     let hidden: BTreeSet<_> = hidden.into_iter().map(|row| (row.node, row.task)).collect();
     (visible, u32::try_from(hidden.len()).unwrap_or(u32::MAX))
 }
@@ -108,11 +109,12 @@ impl<'a> Rows<'a> {
         carrier: &Secret,
     ) -> Vec<v1::TaskDelivery> {
         let state = self.scoped.state;
-        let shown = self.inquiry.sessions.view(task.node).shown.task(task.id).unwrap_or_default();
+        let served_grants =
+            self.holder_reports.sessions.view(task.node).shown.task(task.id).unwrap_or_default();
         let is_admitted = state.admission(task) == TaskAdmission::Admitted;
         let mut versions = BTreeMap::new();
         for grant in service.grants_of(task.id).iter().filter(|grant| grant.secret == carrier.id) {
-            let version = shown
+            let version = served_grants
                 .iter()
                 .find(|(id, _)| *id == grant.id)
                 .map_or(0, |(_, version)| version.get());
@@ -175,7 +177,7 @@ impl<'a> Rows<'a> {
                 .get(&key.node)
                 .map(|node| node.hostname.clone())
                 .unwrap_or_default(),
-            connected: self.inquiry.sessions.view(key.node).connected,
+            connected: self.holder_reports.sessions.view(key.node).connected,
             pod: pod.map(ToString::to_string).unwrap_or_default(),
             template,
             ..v1::TaskDelivery::default()

@@ -44,14 +44,14 @@ pub(super) fn compare(
     let item = StoreItem { section: authorize_section(by, &section)?, store, address, name, stamp };
 
     let names = request.fields.iter().map(|field| field.secret.as_str());
-    let known = manager
+    let existing = manager
         .view(by, |state| known_fields(state, &item, names, request.seen, request.adopt))
         .map_err(to_status)?;
     let values = open_values(manager, by, request)?;
     let mut is_edited = false;
-    for (known, value) in known.iter().zip(&values) {
-        if let Some(known) = known {
-            is_edited |= known.is_edited(|stored| is_stored_as(manager, by, stored, value))?;
+    for (existing, value) in existing.iter().zip(&values) {
+        if let Some(existing) = existing {
+            is_edited |= existing.is_edited(|stored| is_stored_as(manager, by, stored, value))?;
         }
     }
 
@@ -65,24 +65,24 @@ pub(super) fn compare(
     };
     let key = SealingKey::current(manager, by)?;
     let mut expiring = Vec::new();
-    for ((field, known), value) in request.fields.iter().zip(known).zip(values) {
-        let (id, version) = match known {
+    for ((field, existing), value) in request.fields.iter().zip(existing).zip(values) {
+        let (id, version) = match existing {
             None => (SecretId::from_entropy(entropy()?), Version::FIRST),
-            Some(known) => {
-                let matching = known.matching_version(is_edited, |stored| {
+            Some(existing) => {
+                let matching = existing.matching_version(is_edited, |stored| {
                     is_stored_as(manager, by, stored, &value)
                 })?;
                 if let Some(version) = matching {
-                    sync.same.push(ValueKey { secret: known.id, version });
+                    sync.same.push(ValueKey { secret: existing.id, version });
                     continue;
                 }
-                (known.id, known.next)
+                (existing.id, existing.next)
             }
         };
         let expires = warnings.check_expiry(id, &field.secret, &value, expiry::UNSET);
         expiring.extend(expires.map(|at| ExpiringVersion { id, version, at }));
         let value = key.seal(ValueKey { secret: id, version }, value)?;
-        if known.is_some() {
+        if existing.is_some() {
             sync.changed.push(RotateItem { id, version, value });
         } else {
             sync.new.push(NewField { id, name: field.secret.parse().map_err(invalid)?, value });

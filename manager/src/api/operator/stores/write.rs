@@ -56,18 +56,19 @@ pub(super) async fn write_items(
         }
 
         match manager.propose(by, command).await {
-            Ok(done) => {
+            Ok(applied) => {
                 // The role `rotator` may not change labels.
-                let own = Authorized::for_own_work(manager.own.member);
-                record_expiries(manager, &own, expiring.into_iter().flatten().collect()).await;
-                return Ok(plan.reply(secrets_changed(manager, by, &done)?));
+                let by_manager = Authorized::for_own_work(manager.own.member);
+                record_expiries(manager, &by_manager, expiring.into_iter().flatten().collect())
+                    .await;
+                return Ok(plan.reply(secrets_changed(manager, by, &applied)?));
             }
-            Err(CommandRefusal::Rejected(why))
-                if results::lost_race(&why) && attempt < MAX_PROPOSE_ATTEMPTS =>
+            Err(CommandRefusal::Rejected(rejection))
+                if results::lost_race(&rejection) && attempt < MAX_PROPOSE_ATTEMPTS =>
             {
                 attempt += 1
             }
-            Err(refused) => return Err(refused.into()),
+            Err(refusal) => return Err(refusal.into()),
         }
     }
 }
@@ -138,13 +139,17 @@ impl SyncPlan {
                 EmptyValue::Refused,
                 &mut budget,
             ) {
-                Err(RenderError::Blocked { template, input, why }) => {
+                Err(RenderError::Blocked { template, input, reason }) => {
                     let blocked = self.remove_item_with(input)?;
                     let item = blocked.sync.item.name.clone();
                     if !self.is_dry_run {
                         audit_equal_values(manager, by, &[blocked]);
                     }
-                    self.refused.push(Refusal { item, why, template: Some(template.to_string()) });
+                    self.refused.push(Refusal {
+                        item,
+                        why: reason,
+                        template: Some(template.to_string()),
+                    });
                 }
                 rendered => break rendered?,
             }
