@@ -7,7 +7,7 @@
 use std::collections::BTreeSet;
 use std::sync::Arc;
 
-use keyhole_domain::{NodeId, OnRotate, SecretId, ServiceId, TaskId, Version};
+use keyhole_domain::{NodeId, OnRotate, SecretId, ServiceId, TaskId, ValueKey, Version};
 
 use crate::apply::{ApplyContext, CommandEffects};
 use crate::{
@@ -149,18 +149,15 @@ impl State {
         let group: BTreeSet<SecretId> =
             items.iter().chain(changed_results(results)).map(|item| item.id).collect();
         let canaries = self.resolve_canaries(&group, tasks)?;
+
         let versions = items.iter().map(|item| (item.id, item.version)).collect();
         let mut effects = CommandEffects::rows([], Outcome::Secrets(versions));
         for id in items.iter().map(|item| item.id).chain(results.iter().map(RenderedResult::id)) {
             self.cancel_canary(id, &mut effects);
         }
+
         for RotateItem { id, version, value } in items.iter().chain(changed_results(results)) {
-            let mut inputs = self.current_inputs(*id);
-            for input in &mut inputs {
-                if let Some(item) = items.iter().find(|item| item.id == input.secret) {
-                    input.version = item.version;
-                }
-            }
+            let inputs = self.inputs_after_rotation(*id, items);
             let secret = self.secret_mut(*id)?;
             let stored = SecretVersion {
                 created_at: at,
@@ -184,9 +181,21 @@ impl State {
             self.canary_secrets.insert(*id);
             effects.rows.extend([RowKey::Secret(*id), RowKey::Version(*id, *version)]);
         }
+
         effects.nodes.extend(canaries.iter().map(|canary| canary.node));
         self.prune_versions(group, &mut effects);
         Ok(effects)
+    }
+
+    /// Returns the input versions from which a result is rendered once `items` are current.
+    fn inputs_after_rotation(&self, id: SecretId, items: &[RotateItem]) -> Vec<ValueKey> {
+        let mut inputs = self.current_inputs(id);
+        for input in &mut inputs {
+            if let Some(item) = items.iter().find(|item| item.id == input.secret) {
+                input.version = item.version;
+            }
+        }
+        inputs
     }
 
     pub(crate) fn end_canary(
@@ -209,7 +218,7 @@ impl State {
         if has_passed {
             self.promote_canary_group(context, id, &mut effects)?;
         } else {
-            self.close_canary_group(id, true, &mut effects);
+            self.fail_canary_group(id, &mut effects);
         }
         Ok(effects)
     }
@@ -241,6 +250,7 @@ impl State {
             }
             self.switches.insert(*id, Some(previous));
         }
+
         let results =
             group.iter().flat_map(|id| self.templates_of(*id)).map(|template| template.secret);
         for unchanged in BTreeSet::from_iter(results.filter(|id| !group.contains(id))) {
@@ -257,13 +267,25 @@ impl State {
         let affected: Vec<SecretId> =
             inputs.chain([&id]).filter(|id| self.canary_secrets.contains(id)).copied().collect();
         for id in affected {
-            self.close_canary_group(id, self.level < 3, effects);
+            if self.level < 3 {
+                self.fail_canary_group(id, effects);
+            } else {
+                self.abandon_canary_group(id, effects);
+            }
         }
     }
 
-    fn close_canary_group(&mut self, id: SecretId, has_failed: bool, effects: &mut CommandEffects) {
+    /// Ends a canary group, and marks its versions so that no rollback chooses them by default.
+    fn fail_canary_group(&mut self, id: SecretId, effects: &mut CommandEffects) {
         for id in self.canary_group(id) {
-            self.clear_canary_version(id, effects, |stored| stored.has_failed = has_failed);
+            self.clear_canary_version(id, effects, |stored| stored.has_failed = true);
+        }
+    }
+
+    /// Ends a canary group without blaming its versions.
+    fn abandon_canary_group(&mut self, id: SecretId, effects: &mut CommandEffects) {
+        for id in self.canary_group(id) {
+            self.clear_canary_version(id, effects, |stored| stored.has_failed = false);
         }
     }
 

@@ -4,10 +4,10 @@
 
 use std::collections::BTreeSet;
 
-use keyhole_domain::{Labels, NodeFacts, NodeId, SecretId, ServiceId, Timestamp};
+use keyhole_domain::{Labels, NodeFacts, NodeId, SecretId, ServiceId, TaskId, Timestamp};
 
 use crate::{
-    NodeChange, Outcome, Rejection, Revocation, RowKey, Service, State,
+    NodeChange, Outcome, Rejection, Revocation, RowKey, State,
     apply::{ApplyContext, CommandEffects},
 };
 
@@ -75,13 +75,26 @@ impl Node {
     /// recorded one may belong to a clone, so it must open a stream first. An expired certificate
     /// cannot do that, but a running node would have replaced it by now.
     pub fn may_renew(&self, not_before: u64, is_expired: bool) -> bool {
-        let is_current = [0, not_before].contains(&self.certified_since);
-        is_current || is_expired && !self.has_newer_certificate(not_before)
+        let is_unrecorded = self.certified_since == 0;
+        let is_current = self.certified_since == not_before;
+        is_unrecorded || is_current || (is_expired && !self.has_newer_certificate(not_before))
+    }
+
+    /// Whether the node has joined through Kubernetes, rather than with a join token.
+    pub fn is_in_kubernetes(&self) -> bool {
+        !self.machine.is_empty()
     }
 
     /// The facts that the constraints of services can refer to.
     pub fn facts(&self) -> NodeFacts<'_> {
         NodeFacts { id: self.id, hostname: &self.hostname, labels: &self.labels }
+    }
+}
+
+impl NodeChange {
+    /// The index that the node must still have for its labels to be replaced, if any.
+    fn expected_index(&self) -> Option<u64> {
+        (self.expected != 0).then_some(self.expected)
     }
 }
 
@@ -110,17 +123,26 @@ impl State {
             served: BTreeSet::new(),
             revocations: Vec::new(),
         };
-        // Node names are unique in Kubernetes, so the previous node never comes back.
-        let previous = self.nodes.values().find(|other| {
-            !machine.is_empty() && !other.machine.is_empty() && other.hostname == hostname
-        });
-        let mut effects = match previous.map(|previous| previous.id) {
+
+        let mut effects = match self.node_replaced_by(&node) {
             Some(previous) => self.remove_node(previous)?,
             None => CommandEffects::rows([], Outcome::Done),
         };
         self.nodes.insert(id, node);
         effects.rows.insert(RowKey::Node(id));
         Ok(CommandEffects { outcome: Outcome::Node(id), ..effects })
+    }
+
+    /// Returns the Kubernetes node whose name a joining node takes over. Node names are unique in
+    /// Kubernetes, so the previous node never comes back.
+    fn node_replaced_by(&self, joining: &Node) -> Option<NodeId> {
+        if !joining.is_in_kubernetes() {
+            return None;
+        }
+        self.nodes
+            .values()
+            .find(|node| node.is_in_kubernetes() && node.hostname == joining.hostname)
+            .map(|node| node.id)
     }
 
     pub(crate) fn change_node(
@@ -133,9 +155,10 @@ impl State {
             return Err(not_found(id));
         };
         if let Some(labels) = &change.labels {
-            let expected = change.expected;
             let actual = node.index;
-            if expected != 0 && expected != actual {
+            if let Some(expected) = change.expected_index()
+                && expected != actual
+            {
                 let name = node.hostname.clone();
                 return Err(Rejection::OutOfSequence { kind: "node", name, expected, actual });
             }
@@ -145,22 +168,25 @@ impl State {
         if let Some(availability) = change.availability {
             node.availability = availability;
         }
+
         let mut rows = vec![RowKey::Node(id)];
         if node.availability == Availability::Active {
-            let waiting: Vec<_> = self
-                .tasks
-                .by_node(id)
-                .filter(|task| task.waits_for_node)
-                .map(|task| task.id)
-                .collect();
-            for task_id in waiting {
-                if let Some(task) = self.tasks.get_mut(&task_id) {
-                    task.waits_for_node = false;
-                }
-                rows.push(RowKey::Task(task_id));
-            }
+            let admitted = self.admit_waiting_tasks(id);
+            rows.extend(admitted.into_iter().map(RowKey::Task));
         }
         Ok(CommandEffects { nodes: [id].into(), ..CommandEffects::rows(rows, Outcome::Node(id)) })
+    }
+
+    /// Stops holding back the tasks that were claimed while the node was paused, and returns them.
+    fn admit_waiting_tasks(&mut self, id: NodeId) -> Vec<TaskId> {
+        let waiting: Vec<_> =
+            self.tasks.by_node(id).filter(|task| task.waits_for_node).map(|task| task.id).collect();
+        for task_id in &waiting {
+            if let Some(task) = self.tasks.get_mut(task_id) {
+                task.waits_for_node = false;
+            }
+        }
+        waiting
     }
 
     pub(crate) fn note_node_certificate(
@@ -207,12 +233,18 @@ impl State {
     /// The secrets that a node may have had, including template inputs. Empty before cluster level
     /// 3.
     fn secrets_on(&self, node: &Node) -> BTreeSet<SecretId> {
-        let services = node.served.iter().filter_map(|id| self.services.get(id));
-        let granted = services.flat_map(Service::all_grants).map(|grant| grant.secret);
-        let revoked = node.revocations.iter().flat_map(|revocation| &revocation.secrets);
-        let files = granted.chain(revoked.clone().map(|secret| secret.id));
-        let ingredients = files.flat_map(|id| self.ingredients_of(id)).map(|secret| secret.id);
-        ingredients.chain(revoked.flat_map(|secret| secret.inputs.iter().copied())).collect()
+        let mut secrets = BTreeSet::new();
+        for service in node.served.iter().filter_map(|id| self.services.get(id)) {
+            for grant in service.all_grants() {
+                secrets.extend(self.ingredients_of(grant.secret).map(|secret| secret.id));
+            }
+        }
+        for revoked in node.revocations.iter().flat_map(|revocation| &revocation.secrets) {
+            secrets.extend(self.ingredients_of(revoked.id).map(|secret| secret.id));
+            // The template may be gone by now, so the revocation has its own list of inputs.
+            secrets.extend(revoked.inputs.iter().copied());
+        }
+        secrets
     }
 
     fn remove_node(&mut self, id: NodeId) -> Result<CommandEffects, Rejection> {

@@ -71,6 +71,7 @@ impl State {
         // Counting live tasks is slow, so check the cheap upper bound first.
         let is_full = self.tasks.count_by_node(node) >= MAX_LIVE_TASKS
             && self.live_tasks(node).count() >= MAX_LIVE_TASKS;
+
         if let Some(known) = self.tasks.get(&id) {
             // A node repeats a claim if the response was lost, or if the task ended only because it
             // was missing from the node's list.
@@ -89,6 +90,7 @@ impl State {
             });
             return Ok(self.claim_effects(id, None));
         }
+
         if is_full {
             return Err(Rejection::TooManyTasks { node, limit: MAX_LIVE_TASKS });
         }
@@ -98,8 +100,9 @@ impl State {
         }
         let reason = match self.admission(&task) {
             TaskAdmission::Rejected(reason) => Some(reason),
-            _ if paused => Some(PAUSED_REASON.to_owned()),
-            _ => None,
+            TaskAdmission::Admitted | TaskAdmission::Ended => {
+                paused.then(|| PAUSED_REASON.to_owned())
+            }
         };
         let end =
             reason.clone().map(|reason| TaskEnd { at, rejected: true, missed: false, reason });
@@ -128,7 +131,10 @@ impl State {
             Some(task) if task.node != node => {
                 Err(Rejection::TaskOnOtherNode { task: id.to_string() })
             }
-            Some(task) if task.end.is_none() => Ok(self.end_tasks(at, [id], false, reason)),
+            Some(task) if task.end.is_none() => {
+                let end = TaskEnd { at, rejected: false, missed: false, reason: reason.to_owned() };
+                Ok(self.end_tasks([id], &end))
+            }
             // The task has already ended. A node repeats its report if the response was lost.
             _ => Ok(CommandEffects::rows([], Outcome::Done)),
         }
@@ -163,17 +169,18 @@ impl State {
             .filter(|task| task.claimed_index <= listed_at && !live.contains(&task.id))
             .map(|task| task.id)
             .collect();
-        let mut effects = self.end_tasks(at, gone, true, "the node no longer has it");
+
+        let reason = "the node no longer has it".to_owned();
+        let end = TaskEnd { at, rejected: false, missed: true, reason };
+        let mut effects = self.end_tasks(gone, &end);
         effects.rows.extend(self.mark_node_certified(node, ca_number));
         Ok(effects)
     }
 
     fn end_tasks(
         &mut self,
-        at: Timestamp,
         ids: impl IntoIterator<Item = TaskId>,
-        missed: bool,
-        reason: &str,
+        end: &TaskEnd,
     ) -> CommandEffects {
         let mut effects = CommandEffects::rows([], Outcome::Done);
         for id in ids {
@@ -181,8 +188,7 @@ impl State {
                 continue;
             };
             let Task { node, service, .. } = *task;
-            let end = Some(TaskEnd { at, rejected: false, missed, reason: reason.to_owned() });
-            self.tasks.insert(Task { end, ..task.clone() });
+            self.tasks.insert(Task { end: Some(end.clone()), ..task.clone() });
             effects.nodes.insert(node);
             effects.rows.insert(RowKey::Task(id));
             self.release_grants(service, id, &mut effects);

@@ -189,7 +189,7 @@ impl Collector<'_> {
 
     /// Skips Kubernetes nodes, which rejoin automatically and without a join token.
     fn check_rejoined_nodes(&mut self, removals: &[ForcedRemoval]) {
-        for node in self.visible.state.nodes().values().filter(|node| node.machine.is_empty()) {
+        for node in self.visible.state.nodes().values().filter(|node| !node.is_in_kubernetes()) {
             let age = self.age(node.joined_at);
             if age < REJOIN_NOTE_AGE
                 && removals.iter().any(|removal| {
