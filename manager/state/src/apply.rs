@@ -60,12 +60,14 @@ impl State {
             return Err(Rejection::NotInitialised);
         }
         self.permit(envelope)?;
+
         let entitlements = self.affected_entitlements(&envelope.command);
         let is_urgent = self.is_urgent(&envelope.command);
         let result = self.dispatch(index, envelope);
         let switches = std::mem::take(&mut self.switches);
         let mut effects =
             result.map_err(|rejection| self.redact_rejection(&envelope.actor, rejection))?;
+
         self.track_revocations(&envelope.command, entitlements, &mut effects);
         // Rollouts come first, because their rollback target needs the mismatch that this command
         // repairs.

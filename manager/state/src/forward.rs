@@ -67,12 +67,11 @@ impl State {
             // A local caller is an administrator of the forwarding manager's machine. Such a caller
             // could also use the manager's keys and send commands in the manager's name. So every
             // command is allowed that a local caller can request at all.
-            Actor::Local { .. } => match command {
+            Actor::Local { .. } => {
                 // A local caller has no certificate to renew.
-                Command::RenewOperator { .. } => refuse(NOT_LOCAL),
-                _ if action_for(command).is_some() => Ok(()),
-                _ => refuse(NOT_LOCAL),
-            },
+                let is_renewal = matches!(command, Command::RenewOperator { .. });
+                if is_renewal || action_for(command).is_none() { refuse(NOT_LOCAL) } else { Ok(()) }
+            }
             Actor::Operator(_) => self.permit(envelope),
         }
     }

@@ -93,8 +93,10 @@ impl Health {
     pub fn from_voters(voters: &BTreeSet<u64>, reached: &BTreeSet<u64>) -> Self {
         let have = voters.intersection(reached).count();
         let needed = voters.len() / 2 + 1;
+        if have < needed {
+            return Self::NoQuorum { have, needed };
+        }
         match voters.len() - have {
-            _ if have < needed => Self::NoQuorum { have, needed },
             0 => Self::Healthy,
             missing => Self::Degraded { missing, spare: have - needed },
         }
@@ -270,11 +272,13 @@ impl State {
         if !raft.voters.contains(&raft.leader) {
             return Some(MembershipStep::HandOver);
         }
+
         let missing =
             self.members.keys().find(|id| !raft.voters.contains(id) && !raft.learners.contains(id));
         if let Some(id) = missing {
             return Some(MembershipStep::AddLearner(*id));
         }
+
         let wanted = self.voters();
         let mut voters: BTreeSet<u64> = raft.voters.intersection(&wanted).copied().collect();
         // While a voter is unreachable, one more voter would make a majority harder to reach, and
@@ -289,6 +293,7 @@ impl State {
         if !voters.is_empty() && (voters != raft.voters || raft.joint) {
             return Some(MembershipStep::SetVoters(voters));
         }
+
         // A learner that is removed from Raft gets no more log entries. So the learner must first
         // receive the last membership change. From this change, the learner knows that it has no
         // vote. Do not wait for a learner that is far behind.

@@ -238,6 +238,7 @@ impl State {
             return Err(Rejection::ItemText { limit: MAX_TEXT_BYTES });
         }
         self.check_item_unchanged(item, *seen)?;
+
         let prefix = item.section.name_for(&item.name, "");
         let mut names = BTreeSet::new();
         let mut check_name = |name: &SecretName| {
@@ -265,9 +266,10 @@ impl State {
             }
             self.check_value(name, value)?;
         }
+
         let added = earlier.new_bytes + new.iter().map(|field| field.value.size()).sum::<u64>();
         if !new.is_empty() {
-            self.check_quota(added, 1)?;
+            self.check_quota(added)?;
         }
         earlier.names.extend(names);
         earlier.new_bytes = added;

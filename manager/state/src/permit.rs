@@ -261,10 +261,12 @@ impl State {
                 check.require(renewed == id, || format!("the certificate of operator {renewed}"))
             }
             Command::NoteBackup { recipients } => check.operator.check_recipients(recipients),
-            // Only an unscoped admin gets this far with a cluster-wide command.
-            _ if act.permission() == Permission::Administer => Ok(()),
-            // A new command about secrets or services is refused until it has an arm here.
-            _ => check.require(false, || "this command".to_owned()),
+            // Only an unscoped admin gets this far with a cluster-wide command. A new command about
+            // secrets or services is refused until it has an arm here.
+            _ => {
+                let is_cluster_wide = act.permission() == Permission::Administer;
+                check.require(is_cluster_wide, || "this command".to_owned())
+            }
         }
     }
 

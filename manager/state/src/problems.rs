@@ -86,8 +86,14 @@ impl Collector<'_> {
         self.facts.now.0.saturating_sub(at.0)
     }
 
-    fn expires_within(&self, period: u64, expiry: Timestamp) -> bool {
-        expiry.0 != 0 && expiry.0 <= self.facts.now.0.saturating_add(period)
+    /// Whether `expiry` has passed, or will within the period. Zero stands for no expiry.
+    fn expires_within(&self, period_nanos: u64, expiry: Timestamp) -> bool {
+        let has_expiry = expiry.0 != 0;
+        has_expiry && expiry.0 <= self.facts.now.0.saturating_add(period_nanos)
+    }
+
+    fn has_expired(&self, expiry: Timestamp) -> bool {
+        self.expires_within(0, expiry)
     }
 
     fn hostname(&self, node: NodeId) -> String {
@@ -118,10 +124,12 @@ fn status_command(secret: &Secret) -> String {
 
 /// Formats a duration compactly, such as `6 h`.
 pub fn short_duration(nanos: u64) -> String {
-    match nanos / MINUTE {
-        minutes @ ..60 => format!("{minutes} min"),
-        minutes @ ..2_880 => format!("{} h", minutes / 60),
-        minutes => format!("{} days", minutes / 1_440),
+    if nanos < HOUR {
+        format!("{} min", nanos / MINUTE)
+    } else if nanos < 2 * DAY {
+        format!("{} h", nanos / HOUR)
+    } else {
+        format!("{} days", nanos / DAY)
     }
 }
 

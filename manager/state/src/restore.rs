@@ -86,11 +86,13 @@ impl State {
         if id != cluster.next_member {
             return Err(Rejection::IdTaken { kind: "member", id: id.to_string() });
         }
+
         cluster.next_member += 1;
         cluster.begin_incarnation(at);
         cluster.replace_ca(at, &new.ca_certificate, &new.ca_key, &new.former);
         cluster.uncertified = [id].into();
         self.mark_operators_uncertified(at);
+
         let cluster = self.cluster_mut()?;
         cluster.keyring = BTreeMap::from([(new.epoch, new.value_key.clone())]);
         cluster.epoch = new.epoch;

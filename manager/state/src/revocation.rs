@@ -319,6 +319,7 @@ impl State {
             .flat_map(Service::live_grants)
             .map(|grant| grant.secret)
             .collect();
+
         let mut revocations = Vec::new();
         for (node, tasks) in before.nodes {
             let may_serve = admitting.is_some_and(|service| self.may_serve(node, service));
@@ -332,6 +333,7 @@ impl State {
                     .push((node, Revocation { service: id, name, secrets, tasks, unconfirmed }));
             }
         }
+
         if service.is_none() {
             for node in self.nodes.values_mut() {
                 if node.served.remove(&id) {

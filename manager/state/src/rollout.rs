@@ -241,7 +241,9 @@ impl State {
                     rollout.progress = progress.clone();
                     rollout.index = self.index;
                 }
-                None => _ = self.rollouts.remove(service),
+                None => {
+                    self.rollouts.remove(service);
+                }
             }
         }
         Ok(effects)

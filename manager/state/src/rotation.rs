@@ -193,19 +193,7 @@ impl State {
             }
             SourceStep::Ending { version, now } => self.begin_revocation(id, *version, *now),
             SourceStep::Ended { version, warnings, .. } => {
-                let credential = self.rotation_mut(id)?.credentials.get_mut(version);
-                // A rotator may report this twice.
-                if let Some(credential) = credential
-                    && matches!(credential.life, CredentialStatus::Revoking { .. })
-                {
-                    credential.life = CredentialStatus::Revoked(context.at);
-                    credential.warnings = warnings
-                        .iter()
-                        .take(MAX_WARNINGS)
-                        .map(|warning| truncated(warning))
-                        .collect();
-                }
-                Ok(CommandEffects::rows([RowKey::Rotation(id)], Outcome::Done))
+                self.finish_revocation(context.at, id, *version, warnings)
             }
             SourceStep::Failed { problem } => {
                 self.rotation_mut(id)?.problem = truncated(problem);
@@ -232,6 +220,7 @@ impl State {
         if let Some(secret) = self.secrets.get(&id) {
             secret.check_no_origin()?;
         }
+
         let run = self.revision();
         let is_valid_id = match self.secret_id(name) {
             Some(known) => known == id,
@@ -240,6 +229,7 @@ impl State {
         if !is_valid_id {
             return Err(Rejection::IdTaken { kind: "secret", id: id.to_string() });
         }
+
         // An operator may have created the secret manually while its first credential was pending.
         let duplicates: Vec<SecretId> = self
             .rotations
@@ -268,6 +258,7 @@ impl State {
                 }
             }
         }
+
         rotation.run = run;
         self.rotations.retain(|id, _| !duplicates.contains(id));
         let changed = duplicates.into_iter().chain([id]);
@@ -308,6 +299,7 @@ impl State {
         if !has_valid_length || credential.contains(char::is_control) {
             return Err(Rejection::CredentialName { limit: MAX_CREDENTIAL_BYTES });
         }
+
         let mut effects = if self.secrets.contains_key(&item.id) {
             self.rotate_secrets(context, std::slice::from_ref(item), results)?
         } else if item.version == Version::FIRST {
@@ -317,6 +309,7 @@ impl State {
             let given = item.version;
             return Err(Rejection::VersionRaced { name, given, next: Version::FIRST });
         };
+
         let credential = Credential {
             id: credential.to_owned(),
             run: (self.level() >= 3).then_some(run.index),
@@ -360,6 +353,25 @@ impl State {
         rotation.run = run;
         if let Some(credential) = rotation.credentials.get_mut(&version) {
             credential.life = CredentialStatus::Revoking { now };
+        }
+        Ok(CommandEffects::rows([RowKey::Rotation(id)], Outcome::Done))
+    }
+
+    fn finish_revocation(
+        &mut self,
+        at: Timestamp,
+        id: SecretId,
+        version: Version,
+        warnings: &[String],
+    ) -> Result<CommandEffects, Rejection> {
+        let credential = self.rotation_mut(id)?.credentials.get_mut(&version);
+        // A rotator may report this twice.
+        if let Some(credential) = credential
+            && matches!(credential.life, CredentialStatus::Revoking { .. })
+        {
+            credential.life = CredentialStatus::Revoked(at);
+            credential.warnings =
+                warnings.iter().take(MAX_WARNINGS).map(|warning| truncated(warning)).collect();
         }
         Ok(CommandEffects::rows([RowKey::Rotation(id)], Outcome::Done))
     }

@@ -19,6 +19,8 @@ use crate::{
 
 /// The length of the AES-GCM tag at the end of each ciphertext.
 const TAG_BYTES: usize = 16;
+/// Rotations to values that are not larger may use up to this multiple of the quota.
+const ROTATION_QUOTA_FACTOR: u64 = 2;
 
 /// A stored secret value. Each value is encrypted with its own key, derived from `salt` and the
 /// cluster's value key.
@@ -154,7 +156,7 @@ impl State {
             return Err(Rejection::IdTaken { kind: "secret", id: id.to_string() });
         }
         self.check_value(name, value)?;
-        self.check_quota(value.size(), 1)?;
+        self.check_quota(value.size())?;
         let mut versions = Versions::default();
         versions.insert(
             Version::FIRST,
@@ -308,7 +310,7 @@ impl State {
         let size =
             |items: &[&RotateItem]| added + items.iter().map(|item| item.value.size()).sum::<u64>();
         if self.level < 1 {
-            return self.check_quota(size(new_versions), 1);
+            return self.check_quota(size(new_versions));
         }
         // A leaked password must be replaceable even when the quota is exhausted. Pinned old
         // versions are never pruned, though, so rotations are capped at twice the quota.
@@ -320,9 +322,9 @@ impl State {
                 .is_none_or(|current| item.value.size() > current.value.size())
         });
         if !larger.is_empty() {
-            self.check_quota(size(&larger), 1)?;
+            self.check_quota(size(&larger))?;
         }
-        self.check_quota(size(new_versions), 2)
+        self.check_scaled_quota(size(new_versions), ROTATION_QUOTA_FACTOR)
     }
 
     /// Checks that the state would accept this batch of one caller's commands. New secrets must
@@ -339,7 +341,7 @@ impl State {
                 Command::CreateSecret { name, value, .. } => {
                     self.check_value(name, value)?;
                     added += value.size();
-                    self.check_quota(added, 1)?;
+                    self.check_quota(added)?;
                 }
                 Command::RotateSecrets { items, results, .. } => {
                     self.check_rotation(items, results, added)?
@@ -547,8 +549,13 @@ impl State {
         Ok(())
     }
 
+    /// Checks that the quota has room for `wanted` more bytes.
+    pub(crate) fn check_quota(&self, wanted: u64) -> Result<(), Rejection> {
+        self.check_scaled_quota(wanted, 1)
+    }
+
     /// Checks that the quota, multiplied by `factor`, has room for `wanted` more bytes.
-    pub(crate) fn check_quota(&self, wanted: u64, factor: u64) -> Result<(), Rejection> {
+    fn check_scaled_quota(&self, wanted: u64, factor: u64) -> Result<(), Rejection> {
         let quota = self.cluster.as_ref().ok_or(Rejection::NotInitialised)?.quota_bytes;
         if self.values.bytes.saturating_add(wanted) > quota.saturating_mul(factor) {
             return Err(Rejection::Quota { quota, used: self.values.bytes, wanted });

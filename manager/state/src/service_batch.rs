@@ -55,7 +55,10 @@ impl State {
             }
             match spec {
                 Some(spec) => self.check_spec(spec)?,
-                None => _ = self.service(*id)?,
+                None => {
+                    // Only an existing service can be removed.
+                    self.service(*id)?;
+                }
             }
         }
         Ok(())

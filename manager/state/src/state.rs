@@ -3,7 +3,9 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::ops::Bound;
 
-use keyhole_domain::{NodeId, Revision, SecretId, SecretName, ServiceId, ServiceName, TaskId};
+use keyhole_domain::{
+    NodeId, Revision, SecretId, SecretName, ServiceId, ServiceName, TaskId, Version,
+};
 
 use crate::assignment::GrantCache;
 use crate::keyring::ValueStats;
@@ -12,8 +14,8 @@ use crate::service_table::ServiceTable;
 use crate::task_table::TaskTable;
 use crate::template_table::TemplateTable;
 use crate::{
-    Cluster, Member, Node, Operator, Rollout, Rotation, Row, RowKey, Secret, Service, Task,
-    Versions,
+    Cluster, Member, Node, Operator, Rollout, Rotation, Row, RowKey, Secret, SecretVersion,
+    Service, Task, Versions,
 };
 
 /// The cluster's state at one log index. Managers that applied the same log have equal states.
@@ -184,15 +186,8 @@ impl State {
                 }
             }
         }
-        versions.sort_unstable_by_key(|(id, number, _)| (*id, *number));
-        let mut versions = versions.into_iter().peekable();
-        secrets.sort_unstable_by_key(|(id, _)| *id);
-        for (id, secret) in &mut secrets {
-            while versions.next_if(|(owner, ..)| owner < id).is_some() {}
-            while let Some((_, number, version)) = versions.next_if(|(owner, ..)| owner == id) {
-                secret.versions.insert(number, version);
-            }
-        }
+
+        attach_versions(&mut secrets, versions);
         state.secret_names =
             secrets.iter().map(|(id, secret)| (secret.name.clone(), *id)).collect();
         state.canary_secrets = secrets
@@ -282,5 +277,21 @@ impl State {
             .chain(keys!(self.templates, RowKey::Template))
             .chain(keys!(self.rollouts, RowKey::Rollout))
             .filter(move |key| Some(*key) > after)
+    }
+}
+
+/// Sorts the secrets by id and moves each version into its secret. Versions without one are dropped.
+fn attach_versions(
+    secrets: &mut [(SecretId, Secret)],
+    mut versions: Vec<(SecretId, Version, SecretVersion)>,
+) {
+    versions.sort_unstable_by_key(|(id, number, _)| (*id, *number));
+    let mut versions = versions.into_iter().peekable();
+    secrets.sort_unstable_by_key(|(id, _)| *id);
+    for (id, secret) in secrets {
+        while versions.next_if(|(owner, ..)| owner < id).is_some() {}
+        while let Some((_, number, version)) = versions.next_if(|(owner, ..)| owner == id) {
+            secret.versions.insert(number, version);
+        }
     }
 }

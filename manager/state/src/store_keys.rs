@@ -157,6 +157,7 @@ impl State {
         if new.number != keys.number + 1 || wanted != new.unlock.is_some() || !sealed || !due {
             return Err(Rejection::StoreKeysRaced { given: new.number, current: keys.number });
         }
+
         keys.number = new.number;
         keys.unlock.clone_from(&new.unlock);
         keys.renewal_due = false;
@@ -257,6 +258,7 @@ impl State {
         if waits || !self.store_needs_rewrite(member, current) {
             return None;
         }
+
         let keys = self.cluster.as_ref().map(|cluster| &cluster.store_keys);
         let stores = keys.and_then(|keys| keys.shred).and_then(|shred| shred.stores);
         let shred = stores.filter(|(number, _)| current.number < *number).map(|(_, index)| index);

@@ -154,12 +154,14 @@ impl State {
         } else {
             self.create_secret(context, id, &new.name, &new.labels, &new.result.value)?
         };
+
         let inputs: Vec<SecretId> = new.inputs.iter().map(|input| input.secret).collect();
         // The new result is rendered from the current versions, so it would be stale if a canary
         // passed.
         for input in &inputs {
             self.cancel_canary(*input, &mut effects);
         }
+
         let before = self.remove_template(id);
         let former_inputs = before
             .iter()
@@ -176,6 +178,7 @@ impl State {
             field: new.field.clone(),
         });
         effects.rows.insert(RowKey::Template(id));
+
         let secret = self.secret_mut(id)?;
         secret.labels = new.labels.clone();
         match secret.versions.get(new.result.version).cloned() {
@@ -206,6 +209,7 @@ impl State {
         if self.secret_id(name).is_some_and(|known| known != result.id) {
             return Err(Rejection::Exists { kind: "secret", name: name.to_string() });
         }
+
         if let Some(secret) = before {
             secret.check_no_origin()?;
         }
@@ -223,12 +227,13 @@ impl State {
         if inputs.len() > MAX_TEMPLATE_INPUTS {
             return refuse("it has too many inputs");
         }
+
         for input in inputs {
             self.check_input(input, result)?;
         }
         self.check_value(name, text)?;
         self.check_value(name, &result.value)?;
-        self.check_quota(added + text.size() + result.value.size(), 1)
+        self.check_quota(added + text.size() + result.value.size())
     }
 
     fn check_input(&self, key: &ValueKey, result: &RotateItem) -> Result<(), Rejection> {
@@ -331,6 +336,7 @@ impl State {
                 templates: results.map(|result| result.name.to_string()).collect(),
             });
         }
+
         let mut services = BTreeSet::new();
         for result in self.carriers_of(id) {
             let is_field = fields.iter().any(|field| field.secret == result.id);

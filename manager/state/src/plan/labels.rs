@@ -23,13 +23,14 @@ pub fn edit_labels(
         }
     }
     labels.extend(add.clone());
+
     // Operators cannot see the expiry label, so it must not count against their limits.
-    match Labels::new(labels.clone()) {
-        Err(_) if labels.remove(EXPIRY_LABEL).is_some() => {
-            Labels::new(labels).map_err(PlanError::invalid)
-        }
-        checked => checked.map_err(PlanError::invalid),
+    let mut validated = Labels::new(labels.clone());
+    if validated.is_err() && labels.contains_key(EXPIRY_LABEL) {
+        labels.remove(EXPIRY_LABEL);
+        validated = Labels::new(labels);
     }
+    validated.map_err(PlanError::invalid)
 }
 
 #[cfg(test)]

@@ -67,8 +67,10 @@ impl PendingResult {
     pub fn describe(&self, placeholder: &Placeholder, what: &dyn Display) -> String {
         let TemplateInput { name, is_new, .. } = &self.inputs[placeholder.input];
         let input = name.as_deref().unwrap_or("a secret outside your scope");
+        if self.field.is_some() && !is_new {
+            return format!("{input}: the value {what}");
+        }
         let template = match &self.name {
-            _ if self.field.is_some() && !is_new => return format!("{input}: the value {what}"),
             Some(name) if self.field.is_some() => {
                 return format!(
                     "{input}: the new value {what}; a service has this field, or had it before its last update: see \

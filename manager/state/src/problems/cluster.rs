@@ -93,7 +93,7 @@ impl Collector<'_> {
             self.add(Problem { kind: ProblemKind::RootCa, ..problem });
         }
         // Managers renew their own certificates long before they expire.
-        if self.expires_within(0, facts.certificate_expiry) {
+        if self.has_expired(facts.certificate_expiry) {
             let what = "compare its clock with those of the others";
             self.add(self.expiry_problem(
                 "manager",
@@ -113,7 +113,7 @@ impl Collector<'_> {
             let expiry = state.access_expiry(operator);
             // Scale the warning period, or a short-lived certificate would always be listed.
             let soon = EXPIRY_WARNING.min(operator.seconds.saturating_mul(SECOND) / 4);
-            let (what, command) = if self.expires_within(0, expiry) {
+            let (what, command) = if self.has_expired(expiry) {
                 ("remove this operator, and create it again", format!("keyhole operator rm {name}"))
             } else if expiry < certificate_expiry {
                 ("it ends with the previous root CA; as this operator", RENEW_COMMAND.to_owned())

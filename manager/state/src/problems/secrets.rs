@@ -83,17 +83,7 @@ impl Collector<'_> {
     /// Checks the versions that services are granted, and the old ones that their programs still
     /// hold.
     pub(super) fn check_expiries(&mut self) {
-        let mut old: BTreeMap<(SecretId, Version), BTreeSet<ServiceId>> = BTreeMap::new();
-        for OldVersionUse { secret, service, version, .. } in &self.facts.old_uses {
-            old.entry((*secret, *version)).or_default().insert(*service);
-        }
-        // A server that rejected a mismatched pair still serves the old certificate.
-        for mismatch in self.visible.state.mismatches() {
-            let [certificate, _] = mismatch.last_match();
-            old.entry((certificate.secret, certificate.version))
-                .or_default()
-                .extend(self.services_with(mismatch));
-        }
+        let mut old = self.services_with_old_versions();
         let mut expiring: Vec<_> = self.facts.expiries.iter().collect();
         expiring.sort_by_key(|(_, at)| *at);
         for (value, at) in expiring {
@@ -110,6 +100,7 @@ impl Collector<'_> {
                 .map(|service| service.name.to_string())
                 .collect();
             names.sort();
+
             let subject =
                 if is_current { "it".to_owned() } else { format!("version {}", value.version) };
             let what = match &names[..] {
@@ -135,6 +126,22 @@ impl Collector<'_> {
                 ..self.expiry_problem("secret", secret.name.as_str(), *at, &what, &command)
             });
         }
+    }
+
+    /// Returns the services that still hold each outdated version.
+    fn services_with_old_versions(&self) -> BTreeMap<(SecretId, Version), BTreeSet<ServiceId>> {
+        let mut old: BTreeMap<(SecretId, Version), BTreeSet<ServiceId>> = BTreeMap::new();
+        for OldVersionUse { secret, service, version, .. } in &self.facts.old_uses {
+            old.entry((*secret, *version)).or_default().insert(*service);
+        }
+        // A server that rejected a mismatched pair still serves the old certificate.
+        for mismatch in self.visible.state.mismatches() {
+            let [certificate, _] = mismatch.last_match();
+            old.entry((certificate.secret, certificate.version))
+                .or_default()
+                .extend(self.services_with(mismatch));
+        }
+        old
     }
 
     /// The services whose files contain this version, directly or through a template.

@@ -27,9 +27,9 @@ impl Collector<'_> {
             let failed = exits.iter().filter(|exit| exit.has_failed == Verdict::Yes).count();
             let is_suspected =
                 secret.last > Version::FIRST && self.age(secret.current_since()) < SUSPECT_PERIOD;
-            if !is_suspected
-                || failed < MIN_FAILED_STARTS && !exits.iter().any(|exit| exit.ran_before)
-            {
+            let has_evidence =
+                failed >= MIN_FAILED_STARTS || exits.iter().any(|exit| exit.ran_before);
+            if !is_suspected || !has_evidence {
                 continue;
             }
             let name = &secret.name;
@@ -51,12 +51,12 @@ impl Collector<'_> {
     }
 
     pub(super) fn check_restarts(&mut self) {
-        for StoppedRestart { node, service, reason: why } in &self.facts.restarts {
+        for StoppedRestart { node, service, reason } in &self.facts.restarts {
             let Ok(service) = self.visible.find_service(service, crate::LookupIntent::Grant) else {
                 continue;
             };
             let hostname = self.hostname(*node);
-            let text = format!("on {hostname}, {why}");
+            let text = format!("on {hostname}, {reason}");
             let command = format!("keyhole service ps {}", service.name);
             self.add(Problem {
                 hostname,

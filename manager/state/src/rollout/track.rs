@@ -65,6 +65,7 @@ impl State {
             is_urgent,
             is_canary: matches!(envelope.command, Command::BeginTrial { .. }),
         };
+
         if matches!(envelope.command, Command::Restore(_) | Command::ForceNewCluster { .. }) {
             // Tasks may hold versions that this incarnation never had.
             effects
@@ -73,6 +74,7 @@ impl State {
             let paced = self.services.values().filter(|service| service.spec.is_paced());
             switches.extend(paced.flat_map(Service::live_grants).map(|grant| (grant.secret, None)));
         }
+
         let mut affected = self.switched_grants(&switches);
         let written_services: Vec<ServiceId> = effects
             .rows
@@ -83,15 +85,14 @@ impl State {
             })
             .collect();
         for id in written_services {
-            affected.entry(id).or_default().extend(self.track_spec_change(
-                id,
-                envelope.at,
-                effects,
-            ));
+            let replaced = self.track_spec_change(id, envelope.at, effects);
+            affected.entry(id).or_default().extend(replaced);
         }
         if let Command::ClaimTask { service, is_running: true, .. } = envelope.command {
-            affected.entry(service).or_default().extend(self.track_late_task(service, effects));
+            let rotated = self.track_late_task(service, effects);
+            affected.entry(service).or_default().extend(rotated);
         }
+
         for (service, carriers) in affected {
             if !carriers.is_empty() && self.tasks.by_service(service).next().is_some() {
                 let secrets = self.changed_secrets(service, &carriers, &switches);
@@ -103,6 +104,7 @@ impl State {
                 );
             }
         }
+
         if let Command::RollbackSecrets { targets, .. } = &envelope.command {
             self.resume_rollouts(
                 &targets.iter().map(|target| target.secret).collect(),
@@ -232,6 +234,7 @@ impl State {
         if secrets.is_empty() {
             secrets.extend(carriers.iter().map(|id| (*id, None)));
         }
+
         // A rollback must skip an earlier change that also failed, and restore both halves of a
         // certificate and key pair.
         if secrets.values().any(Option::is_some) {
