@@ -75,18 +75,55 @@ impl SecretNames {
         known.map_or(EARLIER_SECRET, |(id, _)| id)
     }
 
-    fn is_reused(&self, value: &Value) -> bool {
-        self.0.get(&value.secret).is_some_and(|(id, _)| *id != value.id)
+    fn is_reused(&self, read_version: &Value) -> bool {
+        self.0.get(&read_version.secret).is_some_and(|(id, _)| *id != read_version.id)
     }
 }
 
-/// The rows collected so far. The keys leave `first`, `last` and `count` at zero.
-type Rows = BTreeMap<ReadRow, ReadStats>;
+/// What identifies a [`ReadRow`]. Rows are sorted by these fields, in this order.
+#[derive(Default, PartialEq, Eq, PartialOrd, Ord)]
+struct ReadKey {
+    secret: String,
+    secret_id: String,
+    is_name_reused: bool,
+    service: String,
+    node: String,
+    hostname: String,
+    version: u64,
+    program: String,
+    outcome: String,
+    through: Option<String>,
+}
 
+/// The fields of a [`ReadRow`] that accumulate over its reads.
 struct ReadStats {
     first: u64,
     last: u64,
     count: u64,
+}
+
+/// The rows and gaps that a scan has found so far.
+#[derive(Default)]
+struct ReadTable {
+    rows: BTreeMap<ReadKey, ReadStats>,
+    gaps: Gaps,
+}
+
+impl ReadTable {
+    fn has_room_for(&self, key: &ReadKey) -> bool {
+        self.rows.len() < MAX_ROWS || self.rows.contains_key(key)
+    }
+
+    fn add(&mut self, key: ReadKey, read: &Read) {
+        // A line has only the first read of its day, so that time feeds both ends of the range.
+        let read_at = read.first;
+        let stats =
+            self.rows.entry(key).or_insert(ReadStats { first: read_at, last: read_at, count: 0 });
+        stats.first = stats.first.min(read_at);
+        stats.last = stats.last.max(read_at);
+        // Nodes report running totals, so a sum would count the same opens again.
+        stats.count = stats.count.max(read.count);
+    }
 }
 
 impl Query {
@@ -97,37 +134,50 @@ impl Query {
         log: &impl Log,
         names: &SecretNames,
     ) -> io::Result<QueryResult<Vec<ReadRow>>> {
-        self.collect_reads(log, names, |read, value, rows, gaps| {
-            for secret in value.with_inputs() {
-                if !self.filter.matches_value(secret) || !secret.is_in(&self.scope) {
-                    continue;
-                }
-                if !self.scope.has_service_named(&read.service) {
-                    // In a query for one service, the gap would reveal that the service exists.
-                    if self.filter.service.is_none()
-                        && self.filter.actor.as_ref() != Some(&read.service)
-                    {
-                        gaps.add(Gap::HIDDEN_SERVICES);
-                    }
-                    continue;
-                }
-                let is_input = secret.id != value.id && value.is_in(&self.scope);
-                let row = ReadRow {
-                    node: read.node.clone(),
-                    hostname: read.hostname.clone(),
-                    version: secret.version,
-                    program: read.program.clone(),
-                    outcome: read.outcome.clone(),
-                    through: is_input.then(|| value.secret.clone()),
-                    ..ReadRow::new(secret, read, names)
-                };
-                if rows.len() < MAX_ROWS || rows.contains_key(&row) {
-                    merge_read(rows, row, read);
-                } else {
-                    gaps.add(TOO_MANY);
-                }
-            }
+        self.collect_reads(log, names, |table, read, read_version| {
+            self.add_visible_rows(table, read, read_version, names);
         })
+    }
+
+    /// Adds a row for the version that was read and for each of its inputs, as far as the filter
+    /// and the scope allow.
+    fn add_visible_rows(
+        &self,
+        table: &mut ReadTable,
+        read: &Read,
+        read_version: &Value,
+        names: &SecretNames,
+    ) {
+        for contained in read_version.with_inputs() {
+            if !self.filter.matches_value(contained) || !contained.is_in(&self.scope) {
+                continue;
+            }
+            if !self.scope.has_service_named(&read.service) {
+                // In a query for one service, the gap would reveal that the service exists.
+                if self.filter.service.is_none()
+                    && self.filter.actor.as_ref() != Some(&read.service)
+                {
+                    table.gaps.add(Gap::HIDDEN_SERVICES);
+                }
+                continue;
+            }
+            let is_input = contained.id != read_version.id && read_version.is_in(&self.scope);
+
+            let key = ReadKey {
+                node: read.node.clone(),
+                hostname: read.hostname.clone(),
+                version: contained.version,
+                program: read.program.clone(),
+                outcome: read.outcome.clone(),
+                through: is_input.then(|| read_version.secret.clone()),
+                ..ReadKey::new(contained, read, names)
+            };
+            if table.has_room_for(&key) {
+                table.add(key, read);
+            } else {
+                table.gaps.add(TOO_MANY);
+            }
+        }
     }
 
     /// The secrets that each service has read directly. The rows identify only the service and the
@@ -137,12 +187,12 @@ impl Query {
         log: &impl Log,
         names: &SecretNames,
     ) -> io::Result<QueryResult<Vec<ReadRow>>> {
-        let mut result = self.collect_reads(log, names, |read, value, rows, _| {
+        let mut result = self.collect_reads(log, names, |table, read, read_version| {
             if read.outcome == "allowed"
-                && value.is_in(&self.scope)
+                && read_version.is_in(&self.scope)
                 && self.scope.has_service_named(&read.service)
             {
-                merge_read(rows, ReadRow::new(value, read, names), read);
+                table.add(ReadKey::new(read_version, read, names), read);
             }
         })?;
         // A removed secret has no grants.
@@ -154,41 +204,40 @@ impl Query {
         &self,
         log: &impl Log,
         names: &SecretNames,
-        mut add_read: impl FnMut(&Read, &Value, &mut Rows, &mut Gaps),
+        mut add_read: impl FnMut(&mut ReadTable, &Read, &Value),
     ) -> io::Result<QueryResult<Vec<ReadRow>>> {
         let filter = &self.filter;
         let since = start_of_day(filter.since);
-        let mut rows = Rows::new();
-        let mut gaps = Gaps::default();
-        let mut is_known = false;
+        let mut table = ReadTable::default();
+        let mut is_subject_known = false;
         log.for_each(since, LineKinds { reads: true, tasks: false }, |entry| match entry {
             Entry::Read(mut read) if read.first >= since && self.matches_read(&read) => {
-                let value = take_value(&mut read, names);
-                let is_hidden = read.removed && self.scope.is_limited();
-                if is_hidden || read.removed && !filter.matches_value(&value) {
-                    gaps.add(Gap::new(
+                let read_version = take_version(&mut read, names);
+                // The inputs of a removed secret are unknown. One of them may match the filter, or
+                // decide whether the read is in the scope.
+                let needs_inputs = self.scope.is_limited() || !filter.matches_value(&read_version);
+                if read.removed && needs_inputs {
+                    table.gaps.add(Gap::new(
                         end_of_day(read.first),
                         Missing::Reads,
                         REMOVED_BEFORE_REPORT,
                     ));
                 } else {
-                    add_read(&read, &value, &mut rows, &mut gaps);
+                    add_read(&mut table, &read, &read_version);
                 }
             }
             Entry::Gap(gap) if gap.may_hide(Missing::Reads) => {
-                gaps.add(Gap { until: end_of_day(gap.until), ..gap });
+                table.gaps.add(Gap { until: end_of_day(gap.until), ..gap });
             }
             // Operators never read values, so a change must not make an actor count as known.
-            Entry::Change(event) if filter.actor.is_none() && !is_known => {
-                is_known = self.reveals_subject(event.facts);
+            Entry::Change(event) if filter.actor.is_none() && !is_subject_known => {
+                is_subject_known = self.reveals_subject(event.facts);
             }
             _ => {}
         })?;
-        let found = rows
-            .into_iter()
-            .map(|(row, ReadStats { first, last, count })| ReadRow { first, last, count, ..row })
-            .collect();
-        Ok(QueryResult { found, gaps, is_subject_known: is_known })
+
+        let found = table.rows.into_iter().map(|(key, stats)| key.into_row(stats)).collect();
+        Ok(QueryResult { found, gaps: table.gaps, is_subject_known })
     }
 
     fn matches_read(&self, read: &Read) -> bool {
@@ -203,19 +252,38 @@ impl Query {
     }
 }
 
-impl ReadRow {
-    fn new(secret: &Value, read: &Read, names: &SecretNames) -> Self {
+impl ReadKey {
+    /// A key that identifies only the secret and the service.
+    fn new(read_version: &Value, read: &Read, names: &SecretNames) -> Self {
         Self {
-            is_name_reused: names.is_reused(secret),
-            secret: secret.secret.clone(),
-            secret_id: secret.id.clone(),
+            is_name_reused: names.is_reused(read_version),
+            secret: read_version.secret.clone(),
+            secret_id: read_version.id.clone(),
             service: read.service.clone(),
             ..Self::default()
         }
     }
+
+    fn into_row(self, stats: ReadStats) -> ReadRow {
+        ReadRow {
+            secret: self.secret,
+            secret_id: self.secret_id,
+            is_name_reused: self.is_name_reused,
+            service: self.service,
+            node: self.node,
+            hostname: self.hostname,
+            version: self.version,
+            program: self.program,
+            outcome: self.outcome,
+            through: self.through,
+            first: stats.first,
+            last: stats.last,
+            count: stats.count,
+        }
+    }
 }
 
-fn take_value(read: &mut Read, names: &SecretNames) -> Value {
+fn take_version(read: &mut Read, names: &SecretNames) -> Value {
     let id = read.secret_id.take().unwrap_or_else(|| names.id_at(&read.secret, read.at).to_owned());
     Value {
         secret: std::mem::take(&mut read.secret),
@@ -225,11 +293,4 @@ fn take_value(read: &mut Read, names: &SecretNames) -> Value {
         inputs: std::mem::take(&mut read.inputs),
         field_of: read.field_of.take(),
     }
-}
-
-fn merge_read(rows: &mut Rows, row: ReadRow, read: &Read) {
-    let stats = rows.entry(row).or_insert(ReadStats { first: u64::MAX, last: 0, count: 0 });
-    stats.first = stats.first.min(read.first);
-    stats.last = stats.last.max(read.first);
-    stats.count = stats.count.max(read.count);
 }
