@@ -125,16 +125,10 @@ impl FromStr for Constraint {
 
     fn from_str(text: &str) -> Result<Self, ConstraintError> {
         let excerpt = || text.chars().take(120).collect::<String>();
-        // Split at the operator that comes first. The value may contain `==` or `!=` too.
-        let split = |operator| text.split_once(operator).map(|(left, right)| (left.len(), right));
-        let (comparison, (at, right)) = match (split("=="), split("!="), split(" in ")) {
-            (Some(equal), None, _) => (Comparison::Equal, equal),
-            (Some(equal), Some(unequal), _) if equal.0 < unequal.0 => (Comparison::Equal, equal),
-            (_, Some(unequal), _) => (Comparison::Unequal, unequal),
-            (None, None, Some(list)) => (Comparison::In, list),
-            (None, None, None) => return Err(ConstraintError::NoOperator { text: excerpt() }),
+        let Some((left, comparison, right)) = split_at_operator(text) else {
+            return Err(ConstraintError::NoOperator { text: excerpt() });
         };
-        let left = text[..at].trim();
+        let left = left.trim();
         let Some(attribute) = Attribute::parse(left) else {
             return Err(ConstraintError::Attribute { text: excerpt(), attribute: left.to_owned() });
         };
@@ -147,6 +141,18 @@ impl FromStr for Constraint {
         }
         Ok(Self { attribute, comparison, value: values.join(",") })
     }
+}
+
+/// Splits at the first `==` or `!=`, because the value may contain these too, or else at `in`.
+fn split_at_operator(text: &str) -> Option<(&str, Comparison, &str)> {
+    let split = |operator: &str, comparison: Comparison| {
+        text.split_once(operator).map(|(left, right)| (left, comparison, right))
+    };
+    [split("==", Comparison::Equal), split("!=", Comparison::Unequal)]
+        .into_iter()
+        .flatten()
+        .min_by_key(|(left, ..)| left.len())
+        .or_else(|| split(" in ", Comparison::In))
 }
 
 fn is_valid_value(value: &str) -> bool {

@@ -128,9 +128,10 @@ impl AssignmentDelta {
             let index = find(&tasks, id).map_err(|_| DeltaError::UnknownTask(id))?;
             let own_grants = Arc::make_mut(&mut tasks[index].grants);
             for grant in grants {
-                let unknown = DeltaError::UnknownGrant { task: id, grant: grant.id };
-                let own = own_grants.iter_mut().find(|own| own.id == grant.id);
-                *own.ok_or(unknown)? = grant;
+                let Some(slot) = own_grants.iter_mut().find(|old| old.id == grant.id) else {
+                    return Err(DeltaError::UnknownGrant { task: id, grant: grant.id });
+                };
+                *slot = grant;
             }
         }
         Ok(Assignment { revision: self.results_in, tasks })

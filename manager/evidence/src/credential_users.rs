@@ -60,6 +60,7 @@ fn describe(scoped: ScopedState<'_>, holders: &[Holder]) -> Vec<String> {
             | Reason::ForgottenTask => unknown.insert(hostname),
         };
     }
+
     let mut reasons = Vec::new();
     match processes.values().sum::<u64>() {
         0 => {}

@@ -51,6 +51,7 @@ pub fn reported_holders<'a>(
     let Some(service) = known.and_then(|task| state.services().get(&task.service)) else {
         return Vec::new();
     };
+
     let revoked = state
         .nodes()
         .get(&node)
@@ -64,6 +65,7 @@ pub fn reported_holders<'a>(
     if pattern.is_none() && !proves_access(reads) {
         return Vec::new();
     }
+
     let secrets: BTreeSet<SecretId> = match revoked {
         Some(revoked) => contents_of(state, revoked).collect(),
         None => state.ingredients_of(carrier).map(|secret| secret.id).collect(),
@@ -101,7 +103,9 @@ fn route_findings(route: &Route, carrier: Carrier<'_>, reports: &Reports) -> Vec
         Link::Revoked { at, has_tasks } if report.is_none_or(|report| report.confirmed < at) => {
             Reason::Revocation { has_tasks }
         }
-        _ if answer.is_some() => return Vec::new(),
+        Link::Revoked { .. } | Link::Served { .. } | Link::MayHaveServed if answer.is_some() => {
+            return Vec::new();
+        }
         Link::Served { is_entitled: true } if report.is_none() => Reason::OfflineCache,
         // The node may have tasks that it has started while it was offline.
         Link::Served { is_entitled: true } | Link::Revoked { .. } => Reason::Unanswered,
@@ -257,6 +261,7 @@ fn read_histories(
             recorded.insert((node, carrier, service.id));
         }
     }
+
     if answers(reports).all(|(.., answer)| answer.reads_lost_at.is_none()) {
         return histories;
     }

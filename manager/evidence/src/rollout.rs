@@ -89,16 +89,10 @@ pub fn assess(
         Some(mismatch) => Phase::Held(*mismatch),
         None => inputs.advance(&faults, &mut progress),
     };
+
     let left_alone = inputs.outdated().filter(|replica| !inputs.is_restartable(&replica.id));
     Assessment {
-        is_finished: !matches!(phase, Phase::Held(_))
-            && !progress.needs_attention()
-            && progress.restarts.is_empty()
-            && progress.skipped == 0
-            && observed.unresponsive.is_empty()
-            && inputs.outdated().next().is_none()
-            && elapsed(progress.active_at, observed.now)
-                > WATCH_PERIOD.saturating_add(inputs.monitor()),
+        is_finished: inputs.is_finished(&phase, &progress),
         healthy: observed
             .replicas
             .iter()
@@ -112,6 +106,18 @@ pub fn assess(
 }
 
 impl<'a> Inputs<'a> {
+    /// Whether nothing is left to do or to watch, so that the rollout can be forgotten.
+    fn is_finished(self, phase: &Phase, progress: &RolloutProgress) -> bool {
+        !matches!(phase, Phase::Held(_))
+            && !progress.needs_attention()
+            && progress.restarts.is_empty()
+            && progress.skipped == 0
+            && self.observed.unresponsive.is_empty()
+            && self.outdated().next().is_none()
+            && elapsed(progress.active_at, self.observed.now)
+                > WATCH_PERIOD.saturating_add(self.monitor())
+    }
+
     fn monitor(self) -> Duration {
         self.service.spec.update.monitor(self.service.spec.is_paced())
     }

@@ -104,12 +104,17 @@ fn add_revoked_routes(state: &State, secret: SecretId, routes: &mut Vec<Route>) 
             secrets.iter().filter(|revoked| contents_of(state, revoked).any(|id| id == secret))
         {
             let tasks = listed.get_or_insert_with(|| routed_tasks(routes));
-            let has_tasks = !revoked_tasks.is_empty();
-            let pending = unconfirmed.map(|at| Link::Revoked { at, has_tasks });
-            let unlisted = revoked_tasks.iter().filter(|id| tasks.insert((node, revoked.id, **id)));
-            let links =
-                unlisted.map(|id| Link::Task { id: *id, is_entitled: false }).chain(pending);
-            routes.extend(links.map(|link| Route {
+            let mut links = Vec::new();
+            for &id in revoked_tasks {
+                let is_new = tasks.insert((node, revoked.id, id));
+                if is_new {
+                    links.push(Link::Task { id, is_entitled: false });
+                }
+            }
+            if let Some(at) = *unconfirmed {
+                links.push(Link::Revoked { at, has_tasks: !revoked_tasks.is_empty() });
+            }
+            routes.extend(links.into_iter().map(|link| Route {
                 carrier: revoked.id,
                 service: *service,
                 service_name: name.as_str().into(),

@@ -95,6 +95,7 @@ impl ServiceFile<'_> {
         if !scoped.has_service_named(name.as_str()) {
             return Err(FileError::new(index, format!("service {name} is not in your scope")));
         }
+
         let existing = scoped
             .find_service(name.as_str(), LookupIntent::Grant)
             .ok()
@@ -106,6 +107,7 @@ impl ServiceFile<'_> {
         if let Some(other) = other_owner {
             args.labels.insert(SERVICE_FILE_LABEL.to_owned(), other.to_owned());
         }
+
         let (spec, new_fields) = resolve_spec(scoped, index, &args)?;
         let (id, expected) = match existing {
             Some(service) => (service.id, service.index),
@@ -113,6 +115,7 @@ impl ServiceFile<'_> {
         };
         let warnings = constraint_warnings(scoped.state, &name, &spec);
         let change = ServiceChange { id, name: name.clone(), expected, spec: Some(spec) };
+
         let mut changes = service_changes(scoped.state, &change);
         if existing.is_none() {
             changes.retain(
@@ -130,6 +133,7 @@ impl ServiceFile<'_> {
             );
             return Err(FileError::new(index, message));
         }
+
         let kind = match existing {
             None => DiffKind::Created,
             Some(_) if differences.is_empty() => DiffKind::Unchanged,

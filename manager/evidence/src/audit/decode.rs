@@ -312,9 +312,14 @@ fn gap_before(event: &Event) -> Option<Gap> {
     let had_old_node = event.facts.changes.iter().any(|change| {
         matches!(change.what, ChangeKind::NodeUpgraded { from_level } if from_level < super::READS_LEVEL)
     });
+    if event.format == Format::ObjectsOnly {
+        return Some(Gap::new(event.at, Missing::All, "ran a release before 0.3"));
+    }
+    if had_old_node {
+        let reason = "had a node before 0.3, which reported no reads";
+        return Some(Gap::new(event.at, Missing::Reads, reason));
+    }
     let (missing, reason) = match &*event.action {
-        _ if event.format == Format::ObjectsOnly => (Missing::All, "ran a release before 0.3"),
-        _ if had_old_node => (Missing::Reads, "had a node before 0.3, which reported no reads"),
         "cluster.restore" => (Missing::All, "was restored from a backup"),
         "cluster.force-new" => (Missing::All, "began a new cluster without the other managers"),
         "node.join" if !event.undo.tasks.is_empty() => {

@@ -144,7 +144,7 @@ fn parse_secret_object(text: &str, is_first: bool, secrets: &Secrets) -> Object 
     if let Some(value) = parse_version(text) {
         Object::Version(value)
     } else if let Some(secret) = unchanged {
-        Object::Unchanged(Value::new(secret.clone(), 0))
+        Object::Unchanged(Value::new(secret.clone(), Value::UNKNOWN_VERSION))
     } else if let Some(secret) = secrets.get(text) {
         Object::Secret(secret.clone())
     } else if is_first {

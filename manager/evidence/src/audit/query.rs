@@ -95,7 +95,7 @@ pub struct QueryResult<T> {
 
 /// Whether `text` is the node's host name, its id, or a sufficiently long id prefix.
 pub fn matches_node(text: &str, id: &str, hostname: &str) -> bool {
-    text == hostname || text.len() >= SHORT_ID_LEN && id.starts_with(text)
+    text == hostname || (text.len() >= SHORT_ID_LEN && id.starts_with(text))
 }
 
 /// Parses `root`, `1000` and `uid 1000`.

@@ -213,9 +213,11 @@ impl Value {
                 let inputs = stored.inputs.iter();
                 inputs.filter_map(|input| plain(input.secret, input.version.get())).collect()
             }
-            None => {
-                state.ingredients_of(id).skip(1).filter_map(|input| plain(input.id, 0)).collect()
-            }
+            None => state
+                .ingredients_of(id)
+                .skip(1)
+                .filter_map(|input| plain(input.id, Self::UNKNOWN_VERSION))
+                .collect(),
         };
         Some(Self { inputs, ..plain(id, version.get())? })
     }

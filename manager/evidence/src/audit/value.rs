@@ -34,6 +34,9 @@ pub struct Value {
 }
 
 impl Value {
+    /// Stands in for a version number that is not known. Real versions start at 1.
+    pub(crate) const UNKNOWN_VERSION: u64 = 0;
+
     pub(super) fn new(secret: SecretRef, version: u64) -> Self {
         let SecretRef { id, name, field_of } = secret;
         Self { secret: name, id, version, field_of, ..Self::default() }

@@ -170,7 +170,13 @@ impl<'a> Inputs<'a> {
         earlier_crashes.count() < REPEATED_EXITS
     }
 
+    /// Records new faults as the service's failure, and clears the failure after a recovery.
     pub(super) fn track_failure(self, faults: &[Fault<'_>], progress: &mut RolloutProgress) {
+        self.record_faults(faults, progress);
+        self.clear_recovered(progress);
+    }
+
+    fn record_faults(self, faults: &[Fault<'_>], progress: &mut RolloutProgress) {
         for fault in faults {
             if progress.failure.is_none() && !self.was_healthy_before(fault) {
                 continue;
@@ -198,6 +204,9 @@ impl<'a> Inputs<'a> {
                 failure.lost.push(replica.clone());
             }
         }
+    }
+
+    fn clear_recovered(self, progress: &mut RolloutProgress) {
         if let Some(failure) = &mut progress.failure {
             failure.lost.retain(|lost| !self.is_recreated(lost) && !self.has_completed(lost));
         }

@@ -21,6 +21,7 @@ impl<'a> Inputs<'a> {
         obstacles.extend(self.other_obstacles(progress));
         let obstacle = obstacles.into_iter().min_by_key(|obstacle| obstacle.kind);
         let fatal = self.fatal(faults, obstacle.as_ref(), progress);
+
         let has_work = !progress.restarts.is_empty() || self.pending_restarts().next().is_some();
         // The replicas of a node that is offline may still need their restart.
         let may_have_work = self.service.spec.is_paced()
@@ -33,6 +34,7 @@ impl<'a> Inputs<'a> {
         if progress.pause.is_none() {
             self.begin_restarts(obstacle.is_none(), progress);
         }
+
         let stopping = progress
             .restarts
             .first()
@@ -162,6 +164,7 @@ impl<'a> Inputs<'a> {
             restart.change = change;
             restart.refusal = None;
         }
+
         // The managers may have lost the right to evict.
         if let Occupant::Original(replica) = occupant
             && (restart.replica.platform, replica.id.platform)
@@ -170,6 +173,11 @@ impl<'a> Inputs<'a> {
         {
             *restart = self.new_restart(&replica.id);
         }
+        self.observe_restart(restart, occupant)
+    }
+
+    /// Returns what a restart is waiting for. A failure is also recorded in `restart.refusal`.
+    fn observe_restart(self, restart: &mut Restart, occupant: Occupant<'_>) -> Option<Finding> {
         let error = self.failed_order(restart).and_then(|order| order.reason.as_ref());
         match (occupant, error) {
             (Occupant::Successor(replica), _) => {
@@ -215,17 +223,20 @@ impl<'a> Inputs<'a> {
                 });
             }
         }
+
         let is_restarting = self.pending_restarts().next().is_some();
         for replica in &self.observed.replicas {
             let Some(unproven) = self.unproven(replica) else { continue };
+            let is_job = replica.id.platform == Platform::Job;
             let counts = match self.health(replica) {
                 // New jobs may start continuously, and must not block the rollout.
                 Health::Healthy => {
                     self.has_change(replica) && replica.started_at <= progress.active_at
                 }
-                _ if replica.id.platform == Platform::Job => false,
-                Health::Unhealthy => self.has_change(replica),
-                Health::Starting | Health::Unknown => self.has_change(replica) || is_restarting,
+                Health::Unhealthy => !is_job && self.has_change(replica),
+                Health::Starting | Health::Unknown => {
+                    !is_job && (self.has_change(replica) || is_restarting)
+                }
             };
             if counts {
                 obstacles.push(unproven);
@@ -288,6 +299,7 @@ impl<'a> Inputs<'a> {
             self.pending_restarts().filter(|replica| covered.insert(key(replica))).collect();
         // After a bad value, the youngest replicas are the ones that have it.
         pending.sort_by_key(|replica| Reverse(replica.started_at));
+
         let with_health =
             |health| pending.iter().copied().filter(move |replica| self.health(replica) == health);
         let down = with_health(Health::Unhealthy).filter(|replica| !self.may_still_serve(replica));
@@ -304,6 +316,7 @@ impl<'a> Inputs<'a> {
         } else {
             with_health(Health::Starting).take(size).collect()
         };
+
         for replica in next.into_iter().take(MAX_BATCH.saturating_sub(progress.restarts.len())) {
             progress.restarts.push(self.new_restart(&replica.id));
             progress.active_at = self.observed.now;

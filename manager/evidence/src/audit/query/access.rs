@@ -122,7 +122,7 @@ fn grantees(state: &State, secret: SecretId) -> Vec<(&Service, &Secret)> {
 }
 
 fn may_run(state: &State, node: &Node, service: &Service) -> bool {
-    let supports_pods = service.spec.pods.is_empty() || !node.machine.is_empty();
+    let supports_pods = service.spec.pods.is_empty() || node.is_in_kubernetes();
     supports_pods && state.may_serve(node.id, service)
 }
 

@@ -60,6 +60,7 @@ impl Query {
             }
             Entry::Request(_) | Entry::Read(_) => None,
         };
+
         let mut rows = Vec::new();
         let mut bytes = 0;
         let mut truncation = None;
@@ -82,9 +83,8 @@ impl Query {
 
     fn change_row<T>(&self, mut event: Event, result: &mut QueryResult<T>) -> Option<ChangeRow> {
         let filter = &self.filter;
-        if !filter.matches_facts(&event.facts)
-            || filter.actor.is_some() && !self.is_actor(&event.actor)
-        {
+        let matches_actor = filter.actor.is_none() || self.is_actor(&event.actor);
+        if !filter.matches_facts(&event.facts) || !matches_actor {
             return None;
         }
         if filter.covers(event.at) && self.hides_grantee(&event.facts) {
@@ -93,6 +93,7 @@ impl Query {
         event.facts =
             event.facts.restricted(&self.scope).filter(|facts| filter.matches_facts(facts))?;
         result.is_subject_known = true;
+
         // Task events are frequent, so they appear only when filtering by node or actor.
         let is_routine = matches!(event.actor, EventActor::Node { .. })
             && filter.node.is_none()
@@ -100,10 +101,8 @@ impl Query {
         if is_routine || !filter.covers(event.at) {
             return None;
         }
-        if !self.narrow(&mut event) {
-            return None;
-        }
-        Some(self.render(event))
+        let is_relevant = self.narrow(&mut event);
+        is_relevant.then(|| self.render(event))
     }
 
     /// Whether the scope hides a change to a service that concerns a visible, matching secret.

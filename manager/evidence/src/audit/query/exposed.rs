@@ -94,6 +94,7 @@ impl Query {
         let last_index = snapshot.index;
         let mut walk = Walk::new(snapshot, subject);
         on_step(&mut walk, None);
+
         let select = |entry| match entry {
             Entry::Change(mut event) if event.index <= last_index => {
                 let mut undo = std::mem::take(&mut event.undo);
@@ -110,11 +111,14 @@ impl Query {
             }
             _ => None,
         };
+
         let needs = LineKinds { reads: false, tasks: true };
         let mut hit_gap = false;
         log.scan(self.filter.since, needs, usize::MAX, select, |step| {
-            hit_gap = matches!(step, Step::Gap);
-            let Step::Change { index, undo, actor } = step else { return ControlFlow::Break(()) };
+            let Step::Change { index, undo, actor } = step else {
+                hit_gap = true;
+                return ControlFlow::Break(());
+            };
             walk.undo(index, undo);
             on_step(&mut walk, actor.as_deref());
             ControlFlow::Continue(())

@@ -16,7 +16,7 @@ use super::{Log, Query, matches_node, parse_uid};
 use crate::audit::decode::{Entry, LineKinds};
 use crate::audit::event::{Event, Object, Rights, Route, Token};
 use crate::audit::gap::{Gap, Gaps, Missing};
-use crate::audit::value::SecretRef;
+use crate::audit::value::{SecretRef, Value};
 
 const UNKNOWN_ROUTES: &str = "has a template or setting of theirs from before cluster level 3, whose line does not say which services it affected";
 const EARLIER_ROUTES: Gap = Gap::new(
@@ -101,6 +101,7 @@ impl OperatorHistory {
         let is_active = query.actor_id.is_some() || parse_uid(&name).is_some();
         let since = query.filter.since;
         let mut history = Self { name, since, is_active, ..Self::default() };
+
         let needs = LineKinds { reads: false, tasks: false };
         let mut snapshot_at = 0;
         log.for_each(0, needs, |entry| match entry {
@@ -120,6 +121,7 @@ impl OperatorHistory {
             }
             _ => {}
         })?;
+
         if snapshot_at > 0 {
             history.discard_unconfirmed(snapshot_at);
         }
@@ -215,6 +217,7 @@ impl OperatorHistory {
             }
             _ => {}
         }
+
         let routes = &event.facts.routes;
         let named: BTreeSet<&String> =
             event.facts.services().map(|service| &service.name).collect();
@@ -312,7 +315,7 @@ impl OperatorHistory {
         for (secret, removed_at) in &self.removed_secrets {
             let created_at = self.created.get(&secret.id).copied().unwrap_or(0);
             if *removed_at >= first && created_at <= last.at {
-                add(secret.clone(), [0].into());
+                add(secret.clone(), [Value::UNKNOWN_VERSION].into());
             }
         }
     }

@@ -22,7 +22,9 @@ pub(super) fn changed_routes(
     for row in &effects.rows {
         match row {
             RowKey::Service(id) => match state.services().get(id) {
-                Some(service) => _ = services.insert(service.name.as_str()),
+                Some(service) => {
+                    services.insert(service.name.as_str());
+                }
                 None => has_removed_service = true,
             },
             // A node's row also has its revocations, which do not change its index.
