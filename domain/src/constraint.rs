@@ -6,7 +6,7 @@
 use std::fmt;
 use std::str::FromStr;
 
-use crate::{Labels, NodeId};
+use crate::{Labels, NodeId, min_level};
 
 /// The facts about a node that constraints compare. They are set when the node joins, or by an
 /// operator. The node itself cannot change them later.
@@ -85,7 +85,8 @@ impl Constraint {
             Attribute::Hostname => node.hostname,
             Attribute::Label(key) => node.labels.value(key).unwrap_or_default(),
         };
-        let ignores_case = self.attribute == Attribute::Hostname && level >= 1;
+        let ignores_case =
+            self.attribute == Attribute::Hostname && level >= min_level::CASELESS_HOSTNAMES;
         let is_actual =
             |value: &str| value == actual || (ignores_case && value.eq_ignore_ascii_case(actual));
         match self.comparison {

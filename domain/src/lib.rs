@@ -15,6 +15,7 @@ mod id;
 mod imported;
 mod level;
 mod limits;
+pub mod min_level;
 mod mode;
 mod name;
 mod on_rotate;

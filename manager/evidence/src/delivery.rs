@@ -2,7 +2,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use keyhole_domain::{NodeId, SecretId, ServiceName};
+use keyhole_domain::{NodeId, SecretId, ServiceName, min_level};
 use keyhole_state::{Grant, Revocation, State, Task, TaskAdmission};
 
 use crate::routes::contents_of;
@@ -45,7 +45,9 @@ pub fn awaited_nodes(state: &State, change: &Change) -> BTreeSet<NodeId> {
     let (caller, tasks): (_, Vec<&Task>) = match change {
         Change::Secrets(secrets) => (Caller::RotationWait, unpinned_tasks(state, secrets)),
         Change::SecretsOrGrants(secrets) => (Caller::ServiceWait, unpinned_tasks(state, secrets)),
-        Change::Services(services) if state.level() >= 3 || all_exist(state, services) => {
+        Change::Services(services)
+            if state.level() >= min_level::REVOCATIONS || all_exist(state, services) =>
+        {
             let known = services.iter().filter_map(|name| state.service_id(name));
             let tasks = known.flat_map(|service| state.tasks_of_service(service));
             (Caller::ServiceWait, tasks.collect())

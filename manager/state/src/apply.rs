@@ -3,7 +3,7 @@
 
 use std::collections::BTreeSet;
 
-use keyhole_domain::{NodeId, SecretId, ServiceId, Timestamp, Version};
+use keyhole_domain::{NodeId, SecretId, ServiceId, Timestamp, Version, min_level};
 
 use crate::{Actor, AuditHead, Command, Envelope, Rejection, RowKey, State, Task, TokenRole};
 
@@ -73,7 +73,7 @@ impl State {
         // repairs.
         self.track_rollouts(envelope, switches, is_urgent, &mut effects);
         self.track_mismatches(&envelope.command, &mut effects);
-        if self.level >= 2 {
+        if self.level >= min_level::VERSION_AUTHORS {
             self.record_authors(&envelope.actor, &effects);
         }
         Ok(effects)

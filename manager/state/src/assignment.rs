@@ -7,7 +7,7 @@ use std::sync::Arc;
 
 use keyhole_domain::{
     AssignedGrant, AssignedTask, Assignment, Constraint, Labels, NodeId, Pod, SecretId, ServiceId,
-    ValueKey,
+    ValueKey, min_level,
 };
 use parking_lot::Mutex;
 
@@ -239,12 +239,12 @@ fn pod_refusal(service: &Service, node: &Node, pod: Option<&Pod>, level: u32) ->
         return (!spec.pods.is_empty())
             .then(|| format!("service {name} is only for pods of Kubernetes"));
     };
-    if node.level < 2 {
+    if node.level < min_level::PODS {
         return Some(format!("the keyhole on node {} is too old for pods", node.hostname));
     }
     let namespace = &pod.namespace;
     // The reason is stored with the task, so its text depends on the level.
-    if level >= 3
+    if level >= min_level::NAMESPACE_REFUSALS
         && !spec.pods.is_empty()
         && !spec.pods.iter().any(|pattern| pattern.admits_namespace(namespace))
     {

@@ -7,7 +7,7 @@
 use std::collections::BTreeSet;
 use std::sync::Arc;
 
-use keyhole_domain::{NodeId, OnRotate, SecretId, ServiceId, TaskId, ValueKey, Version};
+use keyhole_domain::{NodeId, OnRotate, SecretId, ServiceId, TaskId, ValueKey, Version, min_level};
 
 use crate::apply::{ApplyContext, CommandEffects};
 use crate::{
@@ -70,7 +70,7 @@ impl State {
     /// share the version with other tasks.
     pub fn is_canary(&self, task: &Task) -> bool {
         self.canary_versions().any(|(secret, _)| secret.canary_version_for(task.id).is_some())
-            && self.nodes.get(&task.node).is_some_and(|node| node.level >= 2)
+            && self.nodes.get(&task.node).is_some_and(|node| node.level >= min_level::CANARIES)
     }
 
     /// The version that a grant of `secret` gives a task.
@@ -118,7 +118,7 @@ impl State {
             let Some(task) = followers.iter().find(|task| task.id == *id) else {
                 return Err(refuse("it does not run, or does not follow the secret"));
             };
-            if self.nodes.get(&task.node).is_none_or(|node| node.level < 2) {
+            if self.nodes.get(&task.node).is_none_or(|node| node.level < min_level::CANARIES) {
                 return Err(refuse("its node is older than 0.3"));
             }
             let on_rotate = self.service(task.service)?.spec.on_rotate();
@@ -267,7 +267,7 @@ impl State {
         let affected: Vec<SecretId> =
             inputs.chain([&id]).filter(|id| self.canary_secrets.contains(id)).copied().collect();
         for id in affected {
-            if self.level < 3 {
+            if self.level < min_level::ABANDONED_CANARIES {
                 self.fail_canary_group(id, effects);
             } else {
                 self.abandon_canary_group(id, effects);
@@ -335,8 +335,8 @@ impl State {
                     && canary_version.version != secret.current
                     && secret.versions.contains(canary_version.version)
                     && self.templates_of(secret.id).all(|template| {
-                        let may_be_unchanged =
-                            self.level >= 3 && !self.canary_secrets.contains(&template.secret);
+                        let may_be_unchanged = self.level >= min_level::UNCHANGED_RESULTS
+                            && !self.canary_secrets.contains(&template.secret);
                         may_be_unchanged || tried_with.contains(&template.secret)
                     })
             });

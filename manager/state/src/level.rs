@@ -10,7 +10,7 @@
 
 use std::collections::BTreeSet;
 
-use keyhole_domain::{NodeId, ReadPattern, UpdateConfig, first_release};
+use keyhole_domain::{NodeId, ReadPattern, UpdateConfig, first_release, min_level};
 
 use crate::{
     Command, Outcome, Rejection, Role, RowKey, RunningTasks, Service, ServiceRequest, SourceStep,
@@ -157,7 +157,8 @@ impl State {
     /// Whether a node's reported `level` still has to be recorded. Nothing is recorded below
     /// cluster level 1.
     pub fn needs_level_update(&self, node: NodeId, level: u32) -> bool {
-        self.level >= 1 && self.nodes.get(&node).is_some_and(|node| node.level != level)
+        self.level >= min_level::NODE_LEVELS
+            && self.nodes.get(&node).is_some_and(|node| node.level != level)
     }
 
     /// Checks that the cluster level allows a command.
@@ -183,7 +184,7 @@ impl State {
         let nodes = self.nodes.keys().copied().collect();
         let mut effects =
             CommandEffects { nodes, ..CommandEffects::rows([RowKey::Level], Outcome::Done) };
-        if self.level < 3 && level >= 3 {
+        if self.level < min_level::REVOCATIONS && level >= min_level::REVOCATIONS {
             self.begin_tracking_revocations(&mut effects);
         }
         self.level = level;
@@ -204,13 +205,13 @@ impl State {
 
 /// Why a node of this level cannot run the tasks of a service; `None` if it can.
 pub(crate) fn level_refusal(service: &Service, hostname: &str, level: u32) -> Option<String> {
-    if level >= 1 {
+    if level >= min_level::HIDDEN_TARGETS {
         return None;
     }
     let hidden = service.live_grants().find(|grant| grant.target.is_hidden())?;
     Some(format!(
         "the keyhole on node {hostname} is too old for the target {}; upgrade it to {} or later",
         hidden.target,
-        first_release(1)
+        first_release(min_level::HIDDEN_TARGETS)
     ))
 }

@@ -7,7 +7,9 @@
 use std::collections::BTreeSet;
 use std::ops::Bound;
 
-use keyhole_domain::{Labels, SecretId, SecretName, SectionName, Version, is_same_store};
+use keyhole_domain::{
+    Labels, SecretId, SecretName, SectionName, Version, is_same_store, min_level,
+};
 
 use crate::apply::{ApplyContext, CommandEffects};
 use crate::{
@@ -105,7 +107,8 @@ impl StoreItem {
     fn is_well_formed(&self, level: u32) -> bool {
         is_valid_text(&self.store)
             && is_valid_text(&self.stamp)
-            && (is_valid_text(&self.name) || (self.name.is_empty() && level >= 3))
+            && (is_valid_text(&self.name)
+                || (self.name.is_empty() && level >= min_level::UNNAMED_ITEMS))
             && self
                 .address
                 .as_ref()

@@ -10,7 +10,7 @@ use std::borrow::Cow;
 use std::collections::{BTreeMap, BTreeSet};
 
 use keyhole_domain::{
-    NodeId, PodPattern, ReadPattern, Revision, SecretId, ServiceId, ServiceName, TaskId,
+    NodeId, PodPattern, ReadPattern, Revision, SecretId, ServiceId, ServiceName, TaskId, min_level,
 };
 
 use crate::apply::CommandEffects;
@@ -92,7 +92,7 @@ impl State {
     /// Below cluster level 3 none are stored. They are then estimated from each service's previous
     /// spec, and never count as confirmed.
     pub fn revocations(&self) -> Vec<(NodeId, Cow<'_, Revocation>)> {
-        if self.level < 3 {
+        if self.level < min_level::REVOCATIONS {
             let estimated =
                 self.services.values().flat_map(|service| self.estimate_revocations(service));
             return estimated.map(|(node, revocation)| (node, Cow::Owned(revocation))).collect();
@@ -109,7 +109,7 @@ impl State {
         services: &BTreeSet<ServiceId>,
     ) -> BTreeMap<ServiceId, BTreeSet<NodeId>> {
         let mut served: BTreeMap<ServiceId, BTreeSet<NodeId>> = BTreeMap::new();
-        if self.level < 3 {
+        if self.level < min_level::REVOCATIONS {
             let known = services.iter().filter_map(|id| self.services.get(id));
             served.extend(known.map(|service| (service.id, self.remembered_nodes(service.id))));
         }
@@ -136,7 +136,7 @@ impl State {
 
     /// Call this before a command is applied, and [`Self::track_revocations`] after it.
     pub(crate) fn affected_entitlements(&self, command: &Command) -> Entitlements {
-        if self.level < 3 {
+        if self.level < min_level::REVOCATIONS {
             return Entitlements::default();
         }
         let entitlements = self
@@ -186,7 +186,7 @@ impl State {
         before: Entitlements,
         effects: &mut CommandEffects,
     ) {
-        if self.level < 3 {
+        if self.level < min_level::REVOCATIONS {
             return;
         }
         for (service, entitlement) in before.0 {

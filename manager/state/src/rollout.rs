@@ -9,7 +9,9 @@ mod track;
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use keyhole_domain::{NodeId, OnRotate, Revision, SecretId, ServiceId, TaskId, Timestamp, Version};
+use keyhole_domain::{
+    NodeId, OnRotate, Revision, SecretId, ServiceId, TaskId, Timestamp, Version, min_level,
+};
 
 pub(crate) use self::track::VersionSwitches;
 use crate::apply::CommandEffects;
@@ -220,7 +222,8 @@ impl State {
 
     /// Whether a node takes part in rollouts. Any other node restarts its tasks by itself.
     pub fn supports_rollouts(&self, node: NodeId) -> bool {
-        self.level >= 3 && self.nodes.get(&node).is_some_and(|node| node.level >= 3)
+        self.level >= min_level::ROLLOUTS
+            && self.nodes.get(&node).is_some_and(|node| node.level >= min_level::ROLLOUTS)
     }
 
     /// A stale update is dropped, and the leader then assesses the rollout again.

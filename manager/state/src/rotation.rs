@@ -8,6 +8,7 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use keyhole_domain::{
     Labels, MAX_PROBLEM_BYTES, Revision, SecretId, SecretName, Timestamp, ValueKey, Version,
+    min_level,
 };
 
 use crate::apply::{ApplyContext, CommandEffects};
@@ -312,7 +313,7 @@ impl State {
 
         let credential = Credential {
             id: credential.to_owned(),
-            run: (self.level() >= 3).then_some(run.index),
+            run: (self.level() >= min_level::CREDENTIAL_RUNS).then_some(run.index),
             life: CredentialStatus::Active,
             warnings: Vec::new(),
         };

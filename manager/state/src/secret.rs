@@ -7,7 +7,7 @@ use std::sync::Arc;
 
 use keyhole_domain::{
     ImportedVersions, KEPT_VERSIONS, Labels, SecretId, SecretName, Timestamp, ValueKey, Version,
-    check_value_len,
+    check_value_len, min_level,
 };
 
 use crate::{
@@ -238,7 +238,7 @@ impl State {
     ) -> Result<(), Rejection> {
         self.cancel_canary(item.id, effects);
         effects.nodes.extend(self.invalidate_secret(item.id));
-        let records_previous = self.level >= 1;
+        let records_previous = self.level >= min_level::PREVIOUS_VERSIONS;
         let inputs = self.current_inputs(item.id);
         let secret = self.secret_mut(item.id)?;
         let value = Arc::new(item.value.clone());
@@ -309,7 +309,7 @@ impl State {
     ) -> Result<(), Rejection> {
         let size =
             |items: &[&RotateItem]| added + items.iter().map(|item| item.value.size()).sum::<u64>();
-        if self.level < 1 {
+        if self.level < min_level::ROTATION_OVER_QUOTA {
             return self.check_quota(size(new_versions));
         }
         // A leaked password must be replaceable even when the quota is exhausted. Pinned old
@@ -510,7 +510,7 @@ impl State {
                 continue;
             };
             // These versions are needed to detect whether a project's file has changed.
-            if self.level >= 2
+            if self.level >= min_level::KEPT_IMPORTS
                 && let Some(imported) = ImportedVersions::from_labels(&secret.labels)
             {
                 pinned.extend(imported.versions());
@@ -538,7 +538,7 @@ impl State {
         name: &SecretName,
         value: &SealedValue,
     ) -> Result<(), Rejection> {
-        if value.size() > 0 || self.level < 2 {
+        if value.size() > 0 || self.level < min_level::EMPTY_VALUES {
             check_value_len(value.size())
                 .map_err(|error| Rejection::Value { name: name.to_string(), error })?;
         }

@@ -2,7 +2,9 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use keyhole_domain::{NodeId, ReadPattern, SHORT_ID_LEN, SecretId, ServiceName, TaskId, ValueKey};
+use keyhole_domain::{
+    NodeId, ReadPattern, SHORT_ID_LEN, SecretId, ServiceName, TaskId, ValueKey, min_level,
+};
 
 use super::PlanError;
 use crate::{CanaryTask, Mismatch, ScopedState, State, Task};
@@ -59,8 +61,11 @@ pub fn candidates(
         let candidates = services
             .entry(service.id)
             .or_insert_with(|| Candidates { service: service.name.clone(), tasks: Vec::new() });
-        let is_new_enough =
-            scoped.state.nodes().get(&task.node).is_some_and(|node| node.level >= 2);
+        let is_new_enough = scoped
+            .state
+            .nodes()
+            .get(&task.node)
+            .is_some_and(|node| node.level >= min_level::CANARIES);
         if is_new_enough && candidates.tasks.len() < MAX_CANDIDATES {
             candidates.tasks.push((task.id, task.node));
         }
@@ -158,7 +163,8 @@ pub fn abandoned_warning(scoped: ScopedState<'_>, canary: ValueKey) -> Option<St
     let secret = scoped.state.secrets().get(&id)?;
     let is_running =
         secret.canary.as_ref().is_some_and(|canary_version| canary_version.version == version);
-    let has_failed = scoped.state.level() >= 3 && secret.versions.get(version)?.has_failed;
+    let has_failed = scoped.state.level() >= min_level::ABANDONED_CANARIES
+        && secret.versions.get(version)?.has_failed;
     if is_running || has_failed || secret.current == version {
         return None;
     }

@@ -2,7 +2,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use keyhole_domain::{SecretId, ValueKey, Version};
+use keyhole_domain::{SecretId, ValueKey, Version, min_level};
 
 use crate::{Mismatch, State};
 
@@ -34,7 +34,7 @@ pub fn mismatch_record(
     versions: &BTreeMap<SecretId, Version>,
     is_forced: bool,
 ) -> Option<Mismatch> {
-    if state.level() < 3 {
+    if state.level() < min_level::MISMATCHES {
         return None;
     }
     let [certificate, key] = pair

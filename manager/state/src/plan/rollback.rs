@@ -2,7 +2,7 @@
 //!
 //! Invariant: a request with explicit versions is idempotent.
 
-use keyhole_domain::{SecretId, ValueKey, Version};
+use keyhole_domain::{SecretId, ValueKey, Version, min_level};
 
 use crate::{
     Command, Mismatch, Rejection, RenderedResult, RotateItem, ScopedState, SealedValue, Secret,
@@ -60,8 +60,8 @@ impl RollbackPlan {
                 Some(Command::RollbackSecret { id, to: None, results })
             }
             // `RollbackSecret` would render the results again, and their programs would be notified.
-            [_] if level < 3 && self.items.is_empty() => None,
-            [ValueKey { secret: id, version }] if level < 3 => {
+            [_] if level < min_level::BATCH_ROLLBACKS && self.items.is_empty() => None,
+            [ValueKey { secret: id, version }] if level < min_level::BATCH_ROLLBACKS => {
                 Some(Command::RollbackSecret { id, to: Some(version), results })
             }
             _ => Some(Command::RollbackSecrets {

@@ -8,7 +8,7 @@ use std::str::FromStr;
 
 use keyhole_domain::{
     FileMode, GrantId, Labels, MAX_CONSTRAINTS, OnRotate, ReadPattern, SecretId, Target,
-    UpdateConfig, Version, redact_secret_name,
+    UpdateConfig, Version, min_level, redact_secret_name,
 };
 
 use super::PlanError;
@@ -254,10 +254,10 @@ fn append_unique<T: FromStr<Err: Display> + PartialEq>(
 pub fn check_on_rotate(labels: &BTreeMap<String, String>, level: u32) -> Result<(), PlanError> {
     match labels.get(OnRotate::LABEL).map(|text| text.parse::<OnRotate>()) {
         Some(Err(error)) => Err(PlanError::invalid(format!("label {}: {error}", OnRotate::LABEL))),
-        Some(Ok(OnRotate::Restart)) if level < 2 => {
+        Some(Ok(OnRotate::Restart)) if level < min_level::RESTART_ON_ROTATE => {
             Err(PlanError::Rejected(Rejection::NeedsLevel {
                 what: "--on-rotate restart".to_owned(),
-                level: 2,
+                level: min_level::RESTART_ON_ROTATE,
             }))
         }
         _ => Ok(()),

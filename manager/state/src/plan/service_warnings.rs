@@ -1,6 +1,6 @@
 //! Warns of constraints that let a service run on every node, or on none.
 
-use keyhole_domain::{Constraint, ServiceName};
+use keyhole_domain::{Constraint, ServiceName, min_level};
 
 use crate::{ServiceRequest, State, UnconstrainedPolicy};
 
@@ -36,7 +36,7 @@ fn contradictory(name: &ServiceName, spec: &ServiceRequest) -> Option<String> {
 
 /// Below cluster level 1, host names in constraints are case-sensitive, which people do not expect.
 fn wrong_case(state: &State, name: &ServiceName, spec: &ServiceRequest) -> Option<String> {
-    if state.level() >= 1 {
+    if state.level() >= min_level::CASELESS_HOSTNAMES {
         return None;
     }
     spec.constraints.iter().filter_map(Constraint::hostname).find_map(|wanted| {

@@ -3,7 +3,7 @@
 use std::cmp::Reverse;
 use std::collections::{BTreeMap, BTreeSet};
 
-use keyhole_domain::{ServiceId, Timestamp, rollback_command};
+use keyhole_domain::{ServiceId, Timestamp, min_level, rollback_command};
 
 use super::{Collector, MINUTE, Problem, ProblemKind, RefusedStart, short_duration};
 use crate::{LookupIntent, Mismatch, Task, TaskAdmission};
@@ -59,7 +59,7 @@ impl Collector<'_> {
 
     /// A refusal counts only while the same start would be refused again.
     pub(super) fn check_refused_starts(&mut self) {
-        if self.visible.state.level() >= 3 {
+        if self.visible.state.level() >= min_level::REFUSED_STARTS {
             self.check_rejected_tasks();
             self.check_unknown_services();
         }

@@ -2,7 +2,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use keyhole_domain::{SecretId, ServiceId, Timestamp, Version};
+use keyhole_domain::{SecretId, ServiceId, Timestamp, Version, min_level};
 
 use super::{ChangedSecret, Restart, Rollout, RolloutChange, RolloutProgress};
 use crate::apply::CommandEffects;
@@ -55,7 +55,7 @@ impl State {
         is_urgent: bool,
         effects: &mut CommandEffects,
     ) {
-        if self.level < 3 {
+        if self.level < min_level::ROLLOUTS {
             return;
         }
         let change = RolloutChange {
