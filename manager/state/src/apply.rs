@@ -170,10 +170,10 @@ impl State {
             }
             Command::RemoveOperator { id } => self.remove_operator(*id),
             Command::JoinNode { id, hostname, machine } => {
-                self.join_node(context, *id, hostname, machine)
+                self.add_or_replace_node(context, *id, hostname, machine)
             }
             Command::ChangeNode { id, change } => self.change_node(index, *id, change),
-            Command::RemoveNode { id, is_forced: false } => self.retire_node(*id),
+            Command::RemoveNode { id, is_forced: false } => self.remove_untrusted_node(*id),
             Command::RemoveNode { id, is_forced: true } => self.force_remove_node(at, *id),
             Command::AddMember { member, keys } => self.add_member(member, keys),
             Command::PromoteMember { id, keys } => self.promote(*id, keys),

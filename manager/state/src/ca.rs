@@ -15,11 +15,11 @@ use crate::{FormerCa, Outcome, Rejection, RowKey, SealedKey, State};
 /// How long the previous root CAs stay trusted after a manager was removed, in nanoseconds. The
 /// removed manager learns of its removal only if its old certificate is still accepted. This time
 /// is long enough, because the removed manager tries to connect several times a second.
-const TRUST_AFTER_REMOVAL: u64 = 20_000_000_000;
+const TRUST_AFTER_REMOVAL_NANOS: u64 = 20_000_000_000;
 
 /// How much time the nodes have to renew their certificates after a change of the root CA, in
 /// nanoseconds. A node that has not renewed its certificate after this time counts as offline.
-const RENEWAL_GRACE: u64 = 180_000_000_000;
+const RENEWAL_GRACE_NANOS: u64 = 180_000_000_000;
 
 /// A new root CA.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -98,8 +98,8 @@ impl State {
     /// A caller with a certificate from the current root CA is not refused, because it may be a
     /// manager that does not yet know that it was promoted.
     pub fn must_self_issue(&self, id: NodeId, presented_ca: u32) -> bool {
-        let former = self.cluster().is_none_or(|cluster| cluster.ca_number != presented_ca);
-        former && self.members.values().any(|member| member.voter && member.node == id)
+        let is_former_ca = self.cluster().is_none_or(|cluster| cluster.ca_number != presented_ca);
+        is_former_ca && self.members.values().any(|member| member.voter && member.node == id)
     }
 
     /// Records that a node presented a certificate from root CA `number`. Returns the changed row,
@@ -135,13 +135,13 @@ impl State {
     ///
     /// Only the newest `MAX_FORMER_CAS` previous root CAs are trusted, so at that limit another
     /// rotation drops the oldest. A node that has not renewed its certificate may still depend on
-    /// it. Connected nodes renew within a minute. After `RENEWAL_GRACE`, the remaining nodes are
+    /// it. Connected nodes renew within a minute. After `RENEWAL_GRACE_NANOS`, the remaining nodes are
     /// offline and the list is empty.
     pub fn nodes_locked_out_by_ca_rotation(&self, now: Timestamp) -> Vec<NodeId> {
         let Some(cluster) = self.cluster() else { return Vec::new() };
         let since = cluster.ca_since.unwrap_or(cluster.created_at);
         if cluster.former_cas.len() < MAX_FORMER_CAS
-            || now.0.saturating_sub(since.0) >= RENEWAL_GRACE
+            || now.0.saturating_sub(since.0) >= RENEWAL_GRACE_NANOS
         {
             return Vec::new();
         }
@@ -151,12 +151,13 @@ impl State {
     /// Whether all previous root CAs can be dropped: either every manager, node and operator has a
     /// certificate from the current one, or all their deadlines have passed.
     ///
-    /// For `TRUST_AFTER_REMOVAL` after a manager's removal, only the deadlines count. The removed
+    /// For `TRUST_AFTER_REMOVAL_NANOS` after a manager's removal, only the deadlines count. The removed
     /// manager may need its old certificate to connect and learn of its removal.
     pub fn can_drop_former_cas(&self, now: Timestamp) -> bool {
         let Some(cluster) = self.cluster() else { return false };
-        let removal_grace_elapsed =
-            cluster.removed_at.is_none_or(|at| now.0.saturating_sub(at.0) >= TRUST_AFTER_REMOVAL);
+        let removal_grace_elapsed = cluster
+            .removed_at
+            .is_none_or(|at| now.0.saturating_sub(at.0) >= TRUST_AFTER_REMOVAL_NANOS);
         let all_expired = cluster.former_cas.iter().all(|former| former.until <= now);
         !cluster.former_cas.is_empty()
             && (all_expired || (removal_grace_elapsed && self.outdated_certificate_count() == 0))

@@ -57,11 +57,12 @@ impl State {
     /// The secrets in this secret's canary group, including itself. Empty if it has no canary
     /// version.
     pub fn canary_group(&self, id: SecretId) -> Vec<SecretId> {
-        let Some(own) = self.secrets.get(&id).and_then(|secret| secret.canary.as_ref()) else {
+        let Some(group_member) = self.secrets.get(&id).and_then(|secret| secret.canary.as_ref())
+        else {
             return Vec::new();
         };
         self.canary_versions()
-            .filter(|(_, canary_version)| canary_version.index == own.index)
+            .filter(|(_, canary_version)| canary_version.index == group_member.index)
             .map(|(secret, _)| secret.id)
             .collect()
     }
@@ -111,11 +112,11 @@ impl State {
         if !(1..=MAX_CANARIES).contains(&tasks.len()) {
             return Err(Rejection::CanaryCount { limit: MAX_CANARIES });
         }
-        let followers = self.unpinned_tasks(secrets);
+        let eligible_tasks = self.unpinned_tasks(secrets);
         let mut canaries = Vec::new();
         for id in tasks {
             let refuse = |why| Rejection::InvalidCanaryTask { task: id.to_string(), why };
-            let Some(task) = followers.iter().find(|task| task.id == *id) else {
+            let Some(task) = eligible_tasks.iter().find(|task| task.id == *id) else {
                 return Err(refuse("it does not run, or does not follow the secret"));
             };
             if self.nodes.get(&task.node).is_none_or(|node| node.level < min_level::CANARIES) {
@@ -293,13 +294,13 @@ impl State {
         &mut self,
         id: SecretId,
         effects: &mut CommandEffects,
-        mark: impl FnOnce(&mut SecretVersion),
+        update_version: impl FnOnce(&mut SecretVersion),
     ) -> Option<&mut Secret> {
         self.canary_secrets.remove(&id);
         let secret = self.secrets.get_mut(&id)?;
         let canary_version = secret.canary.take()?;
         self.switches.entry(id).or_default();
-        mark(secret.versions.newest_mut()?);
+        update_version(secret.versions.newest_mut()?);
         effects.rows.extend([RowKey::Secret(id), RowKey::Version(id, canary_version.version)]);
         effects.nodes.extend(canary_version.canaries.iter().map(|canary| canary.node));
         Some(secret)
@@ -330,14 +331,14 @@ impl State {
     pub(crate) fn verify_canary_versions(&self) -> Result<(), String> {
         for secret in self.secrets.values() {
             let is_valid = secret.canary.as_ref().is_none_or(|canary_version| {
-                let tried_with = self.canary_group(secret.id);
+                let group_ids = self.canary_group(secret.id);
                 canary_version.version == secret.last
                     && canary_version.version != secret.current
                     && secret.versions.contains(canary_version.version)
                     && self.templates_of(secret.id).all(|template| {
                         let may_be_unchanged = self.level >= min_level::UNCHANGED_RESULTS
                             && !self.canary_secrets.contains(&template.secret);
-                        may_be_unchanged || tried_with.contains(&template.secret)
+                        may_be_unchanged || group_ids.contains(&template.secret)
                     })
             });
             if !is_valid || secret.canary.is_some() != self.canary_secrets.contains(&secret.id) {

@@ -113,9 +113,9 @@ impl State {
                 return Err(format!("secret {name}: a version is above the last one made"));
             }
             let rotation = self.rotations.get(&secret.id);
-            let living = rotation.map_or(0, |rotation| rotation.unrevoked().count());
+            let unrevoked_count = rotation.map_or(0, |rotation| rotation.unrevoked().count());
             let pinned = self.pinned_versions(secret.id).len();
-            if secret.versions.len() > KEPT_VERSIONS + pinned + living + 2 {
+            if secret.versions.len() > KEPT_VERSIONS + pinned + unrevoked_count + 2 {
                 return Err(format!("secret {name}: {} versions kept", secret.versions.len()));
             }
             self.stored_values(secret).for_each(|(_, value)| values.add(value));

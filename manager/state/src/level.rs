@@ -27,7 +27,7 @@ fn required_level(command: &Command) -> Option<(u32, String)> {
     if command.results().iter().any(|result| result.changed().is_none()) {
         return Some((3, "a result with unchanged bytes".to_owned()));
     }
-    let (level, what) = match command {
+    let (level, feature) = match command {
         Command::UpdateService { running, spec, .. } if *running != RunningTasks::default() => {
             return max_with_specs((2, "other grants for running tasks"), [spec]);
         }
@@ -62,7 +62,7 @@ fn required_level(command: &Command) -> Option<(u32, String)> {
         | Command::EndTrial { .. }
         | Command::ClaimTask { succeeds: Some(_), .. } => (2, "a trial"),
         Command::ApplyServices { changes } => {
-            let specs = changes.iter().filter_map(|effects| effects.spec.as_ref());
+            let specs = changes.iter().filter_map(|change| change.spec.as_ref());
             return max_with_specs((2, "a file of services"), specs);
         }
         Command::WriteTemplate(_) => (2, "a template"),
@@ -114,17 +114,17 @@ fn required_level(command: &Command) -> Option<(u32, String)> {
         | Command::ForceNewCluster { .. }
         | Command::RaiseLevel { .. } => return None,
     };
-    Some((level, what.to_owned()))
+    Some((level, feature.to_owned()))
 }
 
 /// What a command needs by itself, unless one of its specs needs a higher level.
 fn max_with_specs<'a>(
-    (level, what): (u32, &str),
+    (level, feature): (u32, &str),
     specs: impl IntoIterator<Item = &'a ServiceRequest>,
 ) -> Option<(u32, String)> {
     let higher =
         specs.into_iter().filter_map(spec_required_level).filter(|(needed, _)| *needed > level);
-    higher.max().or_else(|| Some((level, what.to_owned())))
+    higher.max().or_else(|| Some((level, feature.to_owned())))
 }
 
 /// As [`required_level`], for the settings of a service.

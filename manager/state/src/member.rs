@@ -122,10 +122,10 @@ impl State {
         member: &Member,
         keys: &MemberKeys,
     ) -> Result<CommandEffects, Rejection> {
-        let taken = self.nodes.contains_key(&member.node)
-            || self.members.values().any(|known| known.node == member.node)
+        let is_id_taken = self.nodes.contains_key(&member.node)
+            || self.members.values().any(|existing| existing.node == member.node)
             || self.was_removed(member.node.as_str());
-        if taken {
+        if is_id_taken {
             return Err(Rejection::IdTaken { kind: "manager", id: member.node.to_string() });
         }
         let cluster = self.cluster_mut()?;

@@ -69,8 +69,9 @@ impl State {
         [mismatch.certificate, mismatch.key].iter().all(|value| {
             service.live_grants().any(|grant| {
                 self.secrets.get(&grant.secret).is_some_and(|carrier| {
-                    let shown = grant.pinned.unwrap_or(carrier.current);
-                    carrier.ingredient(shown, value.secret) == Ingredient::Version(value.version)
+                    let served_version = grant.pinned.unwrap_or(carrier.current);
+                    carrier.ingredient(served_version, value.secret)
+                        == Ingredient::Version(value.version)
                 })
             })
         })
@@ -95,7 +96,9 @@ impl State {
         };
         let mut next = self.mismatches().to_vec();
         for new in command.mismatches() {
-            next.retain(|known| (known.certificate, known.key) != (new.certificate, new.key));
+            next.retain(|recorded| {
+                (recorded.certificate, recorded.key) != (new.certificate, new.key)
+            });
             next.push(*new);
         }
         next.retain(|mismatch| is_in_effect(mismatch.certificate) && is_in_effect(mismatch.key));

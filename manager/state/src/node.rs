@@ -99,7 +99,7 @@ impl NodeChange {
 }
 
 impl State {
-    pub(crate) fn join_node(
+    pub(crate) fn add_or_replace_node(
         &mut self,
         ApplyContext { at, index }: ApplyContext,
         id: NodeId,
@@ -211,14 +211,17 @@ impl State {
             removals.remove(0);
         }
         removals.push(ForcedRemoval { hostname, at });
-        let mut effects = self.retire_node(id)?;
+        let mut effects = self.remove_untrusted_node(id)?;
         effects.rows.insert(RowKey::Cluster);
         Ok(effects)
     }
 
     /// Removes a node at an operator's request. The machine may be compromised, so its secrets are
     /// marked as exposed.
-    pub(crate) fn retire_node(&mut self, id: NodeId) -> Result<CommandEffects, Rejection> {
+    pub(crate) fn remove_untrusted_node(
+        &mut self,
+        id: NodeId,
+    ) -> Result<CommandEffects, Rejection> {
         let secrets = self.nodes.get(&id).map(|node| self.secrets_on(node)).unwrap_or_default();
         let mut effects = self.remove_node(id)?;
         for id in secrets {

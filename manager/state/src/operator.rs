@@ -127,12 +127,12 @@ impl State {
         &mut self,
         operator: &Operator,
     ) -> Result<CommandEffects, Rejection> {
-        if self.operators.values().any(|known| known.name == operator.name) {
+        if self.operators.values().any(|existing| existing.name == operator.name) {
             return Err(Rejection::Exists { kind: "operator", name: operator.name.to_string() });
         }
         let id = operator.id;
-        let taken = self.operators.contains_key(&id) || self.nodes.contains_key(&id);
-        if taken || self.members.values().any(|member| member.node == id) {
+        let is_id_taken = self.operators.contains_key(&id) || self.nodes.contains_key(&id);
+        if is_id_taken || self.members.values().any(|member| member.node == id) {
             return Err(Rejection::IdTaken { kind: "operator", id: id.to_string() });
         }
         self.operators.insert(id, operator.clone());

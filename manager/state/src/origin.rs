@@ -166,13 +166,13 @@ impl State {
 
     /// The secrets whose values were replaced by the sync that wrote this secret's current version.
     pub fn synced_with<'a>(&'a self, secret: &'a Secret) -> impl Iterator<Item = &'a Secret> {
-        let written = |secret: &Secret| Some(secret.versions.get(secret.current)?.index);
+        let written_index = |secret: &Secret| Some(secret.versions.get(secret.current)?.index);
         let section = secret
             .origin
             .iter()
             .flat_map(|origin| self.origins_with_prefix(origin.item.section.prefix()));
         section.map(|(other, _)| other).filter(move |other| {
-            other.current != Version::FIRST && written(other) == written(secret)
+            other.current != Version::FIRST && written_index(other) == written_index(secret)
         })
     }
 
@@ -189,18 +189,18 @@ impl State {
     /// so that it holds at cluster level 2 as well; [`Self::check_item_unchanged`] covers the time until the
     /// command is applied.
     pub fn check_store(&self, item: &StoreItem) -> Result<(), Rejection> {
-        let Some((secret, Origin { item: known, .. })) = self.fields_of(item).next() else {
+        let Some((secret, Origin { item: recorded, .. })) = self.fields_of(item).next() else {
             return Ok(());
         };
         // Keyhole 0.3 recorded a moved store only at the item's next change.
-        let has_moved_earlier = known.address.is_none() && known.stamp == item.stamp;
-        if is_same_store(&known.store, &item.store) || has_moved_earlier {
+        let has_moved_earlier = recorded.address.is_none() && recorded.stamp == item.stamp;
+        if is_same_store(&recorded.store, &item.store) || has_moved_earlier {
             return Ok(());
         }
         let why = format!(
             "it comes from {}, not from {}; correct this rotator's path, or replace the values with those from there: \
              'keyhole rotator check --adopt \"{}\"'",
-            known.store, item.store, item.section
+            recorded.store, item.store, item.section
         );
         Err(Rejection::NameTaken { name: secret.name.to_string(), why })
     }

@@ -32,25 +32,25 @@ enum Permission {
     SelfService,
 }
 
-macro_rules! acts {
-    ($($permission:ident: $($act:ident)+;)*) => {
+macro_rules! actions {
+    ($($permission:ident: $($action:ident)+;)*) => {
         /// All requests that an operator can make. Each variant has the name of its request.
         #[derive(Debug, Clone, Copy, PartialEq, Eq)]
         pub enum ActionKind {
-            $($($act,)+)*
+            $($($action,)+)*
         }
 
         impl ActionKind {
             fn permission(self) -> Permission {
                 match self {
-                    $($(Self::$act)|+ => Permission::$permission,)*
+                    $($(Self::$action)|+ => Permission::$permission,)*
                 }
             }
         }
     };
 }
 
-acts! {
+actions! {
     Read:
         ListSecrets InspectSecret SecretStatus ListOldVersions ListProblems WatchDelivery ListRotations
         ListServices InspectService ServiceTasks
@@ -160,15 +160,15 @@ pub(crate) fn action_for(command: &Command) -> Option<ActionKind> {
 }
 
 impl State {
-    /// Returns the operator with this id, if the operator's role and scope allow `act` in general.
+    /// Returns the operator with this id, if the operator's role and scope allow `action` in general.
     /// The names in the request are not checked here.
     ///
     /// # Errors
     /// [`Rejection::UnknownOperator`] or [`Rejection::RoleNotAllowed`].
-    pub fn admit_operator(&self, id: NodeId, act: ActionKind) -> Result<&Operator, Rejection> {
+    pub fn admit_operator(&self, id: NodeId, action: ActionKind) -> Result<&Operator, Rejection> {
         let operator = self.operators.get(&id).ok_or(Rejection::UnknownOperator { id })?;
         let limited = operator.scope.is_limited();
-        if act.is_allowed(operator.role, limited) {
+        if action.is_allowed(operator.role, limited) {
             Ok(operator)
         } else {
             Err(Rejection::RoleNotAllowed {
@@ -193,10 +193,10 @@ impl State {
         let Actor::Operator(id) = &envelope.actor else {
             return Ok(());
         };
-        let Some(act) = action_for(&envelope.command) else {
+        let Some(action) = action_for(&envelope.command) else {
             return Err(Rejection::NotAnOperatorCommand);
         };
-        let check = PermissionCheck { state: self, operator: self.admit_operator(*id, act)? };
+        let check = PermissionCheck { state: self, operator: self.admit_operator(*id, action)? };
         match &envelope.command {
             Command::CreateSecret { name, .. } => check.secret_name(name),
             Command::SetSecretLabels { id, .. }
@@ -264,7 +264,7 @@ impl State {
             // Only an unscoped admin gets this far with a cluster-wide command. A new command about
             // secrets or services is refused until it has an arm here.
             _ => {
-                let is_cluster_wide = act.permission() == Permission::Administer;
+                let is_cluster_wide = action.permission() == Permission::Administer;
                 check.require(is_cluster_wide, || "this command".to_owned())
             }
         }

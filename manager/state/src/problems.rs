@@ -26,15 +26,15 @@ pub use facts::{
 };
 pub use kind::{Problem, ProblemKind};
 
-const SECOND: u64 = 1_000_000_000;
-const MINUTE: u64 = 60 * SECOND;
-const HOUR: u64 = 60 * MINUTE;
-const DAY: u64 = 24 * HOUR;
+const SECOND_NANOS: u64 = 1_000_000_000;
+const MINUTE_NANOS: u64 = 60 * SECOND_NANOS;
+const HOUR_NANOS: u64 = 60 * MINUTE_NANOS;
+const DAY_NANOS: u64 = 24 * HOUR_NANOS;
 /// A value or certificate is listed when it expires within this time. Automatic renewal happens
 /// earlier.
-pub const EXPIRY_WARNING: u64 = 14 * DAY;
+pub const EXPIRY_WARNING: u64 = 14 * DAY_NANOS;
 /// A rotation may be this late.
-const ROTATION_GRACE: u64 = 5 * MINUTE;
+const ROTATION_GRACE_NANOS: u64 = 5 * MINUTE_NANOS;
 
 /// The problems that are visible in a scope, most severe first.
 pub fn problems(visible: ScopedState<'_>, facts: &ProblemFacts) -> Vec<Problem> {
@@ -82,7 +82,7 @@ impl Collector<'_> {
         self.problems.push(problem);
     }
 
-    fn age(&self, at: Timestamp) -> u64 {
+    fn age_nanos(&self, at: Timestamp) -> u64 {
         self.facts.now.0.saturating_sub(at.0)
     }
 
@@ -97,8 +97,8 @@ impl Collector<'_> {
     }
 
     fn hostname(&self, node: NodeId) -> String {
-        let known = self.visible.state.nodes().get(&node);
-        known.map_or_else(|| node.to_string(), |node| node.hostname.clone())
+        let record = self.visible.state.nodes().get(&node);
+        record.map_or_else(|| node.to_string(), |node| node.hostname.clone())
     }
 
     fn expiry_problem(
@@ -106,14 +106,16 @@ impl Collector<'_> {
         subject: &'static str,
         name: &str,
         at: Timestamp,
-        what: &str,
+        detail: &str,
         command: &str,
     ) -> Problem {
         let (kind, when) = match at.0.checked_sub(self.facts.now.0) {
-            Some(left @ 1..) => (ProblemKind::ExpiresSoon, format!("in {}", short_duration(left))),
-            _ => (ProblemKind::Expired, format!("{} ago", short_duration(self.age(at)))),
+            Some(remaining_nanos @ 1..) => {
+                (ProblemKind::ExpiresSoon, format!("in {}", short_duration(remaining_nanos)))
+            }
+            _ => (ProblemKind::Expired, format!("{} ago", short_duration(self.age_nanos(at)))),
         };
-        let text = format!("{when}, {}; {what}", format_date(at));
+        let text = format!("{when}, {}; {detail}", format_date(at));
         Problem { subject, at, ..Problem::new(kind, name, text, command) }
     }
 }
@@ -124,12 +126,12 @@ fn status_command(secret: &Secret) -> String {
 
 /// Formats a duration compactly, such as `6 h`.
 pub fn short_duration(nanos: u64) -> String {
-    if nanos < HOUR {
-        format!("{} min", nanos / MINUTE)
-    } else if nanos < 2 * DAY {
-        format!("{} h", nanos / HOUR)
+    if nanos < HOUR_NANOS {
+        format!("{} min", nanos / MINUTE_NANOS)
+    } else if nanos < 2 * DAY_NANOS {
+        format!("{} h", nanos / HOUR_NANOS)
     } else {
-        format!("{} days", nanos / DAY)
+        format!("{} days", nanos / DAY_NANOS)
     }
 }
 

@@ -56,10 +56,10 @@ impl State {
         // A caller with a certificate of a forgotten root CA is told that it no longer belongs to
         // the cluster. But a node that was only slow to renew its certificate still belongs to the
         // cluster. So if there is such a node, do not remember the forgotten root CAs.
-        let outdated = self.nodes.values().any(|node| node.former_certificate);
+        let has_outdated_node = self.nodes.values().any(|node| node.former_certificate);
         let cluster = self.cluster_mut()?;
         let forgotten = std::mem::take(&mut cluster.former_cas);
-        if outdated {
+        if has_outdated_node {
             cluster.forgotten_cas.clear()
         } else {
             cluster.forgotten_cas.extend(forgotten)

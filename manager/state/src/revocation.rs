@@ -79,8 +79,8 @@ impl Node {
     }
 
     fn add_revocation(&mut self, new: Revocation) {
-        match self.revocations.iter_mut().find(|known| known.service == new.service) {
-            Some(known) => known.merge(new),
+        match self.revocations.iter_mut().find(|existing| existing.service == new.service) {
+            Some(existing) => existing.merge(new),
             None => self.revocations.push(new),
         }
     }
@@ -110,8 +110,8 @@ impl State {
     ) -> BTreeMap<ServiceId, BTreeSet<NodeId>> {
         let mut served: BTreeMap<ServiceId, BTreeSet<NodeId>> = BTreeMap::new();
         if self.level < min_level::REVOCATIONS {
-            let known = services.iter().filter_map(|id| self.services.get(id));
-            served.extend(known.map(|service| (service.id, self.remembered_nodes(service.id))));
+            let existing = services.iter().filter_map(|id| self.services.get(id));
+            served.extend(existing.map(|service| (service.id, self.remembered_nodes(service.id))));
         }
         for node in self.nodes.values() {
             for service in node.served.intersection(services) {
@@ -221,8 +221,8 @@ impl State {
         node: NodeId,
         revision: Revision,
     ) -> Result<CommandEffects, Rejection> {
-        let known = self.nodes.get(&node).ok_or(Rejection::NotAMember { node })?;
-        let mut revocations = known.revocations.clone();
+        let node_record = self.nodes.get(&node).ok_or(Rejection::NotAMember { node })?;
+        let mut revocations = node_record.revocations.clone();
         for revocation in &mut revocations {
             revocation.unconfirmed.take_if(|revoked_at| *revoked_at <= revision);
         }
@@ -238,8 +238,8 @@ impl State {
         let served = self.nodes_that_served(&self.services.keys().copied().collect());
         for (service, nodes) in served {
             for node in nodes {
-                if let Some(known) = self.nodes.get_mut(&node) {
-                    known.served.insert(service);
+                if let Some(node_record) = self.nodes.get_mut(&node) {
+                    node_record.served.insert(service);
                     effects.rows.insert(RowKey::Node(node));
                 }
             }
@@ -247,8 +247,8 @@ impl State {
         // The nodes must confirm again, because 0.3 did not make them clear their caches.
         let unconfirmed = Some(self.revision());
         for (node, revocation) in estimated {
-            if let Some(known) = self.nodes.get_mut(&node) {
-                known.add_revocation(Revocation { unconfirmed, ..revocation });
+            if let Some(node_record) = self.nodes.get_mut(&node) {
+                node_record.add_revocation(Revocation { unconfirmed, ..revocation });
             }
         }
     }
@@ -283,10 +283,10 @@ impl State {
         effects: &mut CommandEffects,
     ) {
         revocations.retain(|revocation| !revocation.is_complete());
-        if let Some(known) = self.nodes.get_mut(&node)
-            && known.revocations != revocations
+        if let Some(node_record) = self.nodes.get_mut(&node)
+            && node_record.revocations != revocations
         {
-            known.revocations = revocations;
+            node_record.revocations = revocations;
             effects.rows.insert(RowKey::Node(node));
         }
     }
@@ -342,8 +342,8 @@ impl State {
             }
         }
         for (node, revocation) in revocations {
-            if let Some(known) = self.nodes.get_mut(&node) {
-                known.add_revocation(revocation);
+            if let Some(node_record) = self.nodes.get_mut(&node) {
+                node_record.add_revocation(revocation);
                 effects.rows.insert(RowKey::Node(node));
                 effects.nodes.insert(node);
             }

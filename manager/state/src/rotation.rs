@@ -138,13 +138,13 @@ impl Rotation {
     fn record_delivery(&mut self, at: Timestamp, run: u64, version: Version, new: Credential) {
         // A request made after the run began needs another credential, so it stays pending.
         let fulfilled = self.asked.take_if(|asked| asked.index < run);
-        let now = fulfilled.is_some_and(|asked| asked.now);
+        let is_immediate = fulfilled.is_some_and(|asked| asked.now);
         for credential in self.credentials.values_mut() {
             if credential.id == new.id {
                 // The source has given it a new password, so the older one no longer works.
                 credential.life = CredentialStatus::Revoked(at);
-            } else if now && credential.life == CredentialStatus::Active {
-                credential.life = CredentialStatus::Revoking { now };
+            } else if is_immediate && credential.life == CredentialStatus::Active {
+                credential.life = CredentialStatus::Revoking { now: is_immediate };
             }
         }
         self.credentials.insert(version, new);
@@ -162,7 +162,7 @@ impl State {
         &mut self,
         ApplyContext { at, index }: ApplyContext,
         ids: &[SecretId],
-        now: bool,
+        is_immediate: bool,
     ) -> Result<CommandEffects, Rejection> {
         for id in ids {
             let secret = self.secret(*id)?;
@@ -173,8 +173,8 @@ impl State {
         }
         for id in ids {
             if let Some(rotation) = self.rotations.get_mut(id) {
-                let now = now || rotation.asked.is_some_and(|asked| asked.now);
-                rotation.asked = Some(RotationRequest { at, index, now });
+                let is_immediate = is_immediate || rotation.asked.is_some_and(|asked| asked.now);
+                rotation.asked = Some(RotationRequest { at, index, now: is_immediate });
             }
         }
         Ok(CommandEffects::rows(ids.iter().map(|id| RowKey::Rotation(*id)), Outcome::Done))
@@ -224,7 +224,7 @@ impl State {
 
         let run = self.revision();
         let is_valid_id = match self.secret_id(name) {
-            Some(known) => known == id,
+            Some(existing_id) => existing_id == id,
             None => !self.secrets.contains_key(&id) && !self.rotations.contains_key(&id),
         };
         if !is_valid_id {
@@ -333,18 +333,18 @@ impl State {
         &mut self,
         id: SecretId,
         version: Version,
-        now: bool,
+        is_immediate: bool,
     ) -> Result<CommandEffects, Rejection> {
         let run = self.revision();
-        let known = self.rotations.get(&id);
-        let life = known.and_then(|known| Some(known.credentials.get(&version)?.life));
-        let now = match life {
+        let rotation = self.rotations.get(&id);
+        let life = rotation.and_then(|rotation| Some(rotation.credentials.get(&version)?.life));
+        let is_immediate = match life {
             Some(CredentialStatus::Active) => {
-                self.check_revocable(id, version, now)?;
-                now
+                self.check_revocable(id, version, is_immediate)?;
+                is_immediate
             }
             // An earlier attempt did not finish.
-            Some(CredentialStatus::Revoking { now: before }) => now || before,
+            Some(CredentialStatus::Revoking { now: before }) => is_immediate || before,
             Some(CredentialStatus::Revoked(_)) | None => {
                 let name = self.rotation_mut(id)?.name.to_string();
                 return Err(Rejection::CredentialRevoked { name, version });
@@ -353,7 +353,7 @@ impl State {
         let rotation = self.rotation_mut(id)?;
         rotation.run = run;
         if let Some(credential) = rotation.credentials.get_mut(&version) {
-            credential.life = CredentialStatus::Revoking { now };
+            credential.life = CredentialStatus::Revoking { now: is_immediate };
         }
         Ok(CommandEffects::rows([RowKey::Rotation(id)], Outcome::Done))
     }
@@ -377,12 +377,17 @@ impl State {
         Ok(CommandEffects::rows([RowKey::Rotation(id)], Outcome::Done))
     }
 
-    fn check_revocable(&self, id: SecretId, version: Version, now: bool) -> Result<(), Rejection> {
+    fn check_revocable(
+        &self,
+        id: SecretId,
+        version: Version,
+        is_immediate: bool,
+    ) -> Result<(), Rejection> {
         let Some(secret) = self.secrets.get(&id) else { return Ok(()) };
         if secret.current == version {
             return Err(Rejection::StillCurrent { name: secret.name.to_string(), version });
         }
-        if !now && self.pinned_versions(id).contains(&version) {
+        if !is_immediate && self.pinned_versions(id).contains(&version) {
             Err(Rejection::StillPinned { name: secret.name.to_string(), version })
         } else {
             Ok(())

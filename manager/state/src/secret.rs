@@ -266,25 +266,25 @@ impl State {
         Ok(())
     }
 
-    /// Validates all items up front, which makes the rotation atomic. `added` is the number of
+    /// Validates all items up front, which makes the rotation atomic. `pending_bytes` is the number of
     /// bytes that other commands store first.
     pub(crate) fn check_rotation(
         &self,
         items: &[RotateItem],
         results: &[RenderedResult],
-        added: u64,
+        pending_bytes: u64,
     ) -> Result<(), Rejection> {
         for item in items {
             self.secret(item.id)?.check_no_origin()?;
         }
         self.check_results(&Vec::from_iter(items.iter().map(|item| item.id)), results)?;
-        self.check_versions(items.iter().chain(changed_results(results)).collect(), added)
+        self.check_versions(items.iter().chain(changed_results(results)).collect(), pending_bytes)
     }
 
     pub(crate) fn check_versions(
         &self,
         new_versions: Vec<&RotateItem>,
-        added: u64,
+        pending_bytes: u64,
     ) -> Result<(), Rejection> {
         let mut seen = BTreeSet::new();
         for item in &new_versions {
@@ -299,16 +299,17 @@ impl State {
             }
             self.check_value(&secret.name, &item.value)?;
         }
-        self.check_rotation_quota(&new_versions, added)
+        self.check_rotation_quota(&new_versions, pending_bytes)
     }
 
     fn check_rotation_quota(
         &self,
         new_versions: &[&RotateItem],
-        added: u64,
+        pending_bytes: u64,
     ) -> Result<(), Rejection> {
-        let size =
-            |items: &[&RotateItem]| added + items.iter().map(|item| item.value.size()).sum::<u64>();
+        let size = |items: &[&RotateItem]| {
+            pending_bytes + items.iter().map(|item| item.value.size()).sum::<u64>()
+        };
         if self.level < min_level::ROTATION_OVER_QUOTA {
             return self.check_quota(size(new_versions));
         }
@@ -334,23 +335,23 @@ impl State {
     /// What [`Self::apply`] would answer to the first command that it refuses for its caller, its values or
     /// the quota.
     pub fn check_batch(&self, envelopes: &[Envelope]) -> Result<(), Rejection> {
-        let mut added = 0;
+        let mut pending_bytes = 0;
         for envelope in envelopes {
             self.permit(envelope)?;
             match &envelope.command {
                 Command::CreateSecret { name, value, .. } => {
                     self.check_value(name, value)?;
-                    added += value.size();
-                    self.check_quota(added)?;
+                    pending_bytes += value.size();
+                    self.check_quota(pending_bytes)?;
                 }
                 Command::RotateSecrets { items, results, .. } => {
-                    self.check_rotation(items, results, added)?
+                    self.check_rotation(items, results, pending_bytes)?
                 }
                 Command::SyncItems { items, results, .. } => self.check_sync(items, results)?,
                 Command::ApplyServices { changes } => self.check_service_changes(changes)?,
                 Command::WriteTemplate(new) => {
-                    self.check_template(new, added)?;
-                    added += new.text.size() + new.result.value.size();
+                    self.check_template(new, pending_bytes)?;
+                    pending_bytes += new.text.size() + new.result.value.size();
                 }
                 _ => {}
             }
@@ -504,8 +505,9 @@ impl State {
         for id in secrets {
             let mut pinned = self.pinned_versions(id);
             // The rotator still has to revoke these credentials.
-            let living = self.rotations.get(&id).into_iter().flat_map(Rotation::unrevoked);
-            pinned.extend(living.map(|(version, _)| version));
+            let live_credentials =
+                self.rotations.get(&id).into_iter().flat_map(Rotation::unrevoked);
+            pinned.extend(live_credentials.map(|(version, _)| version));
             let Some(secret) = self.secrets.get_mut(&id) else {
                 continue;
             };

@@ -40,10 +40,10 @@ impl State {
             if !ids.insert(id) || !names.insert(name) {
                 return Err(Rejection::IdTaken { kind: "service", id: id.to_string() });
             }
-            let known = self.services.get(id);
-            let actual = known.map_or(0, |service| service.index);
+            let existing = self.services.get(id);
+            let actual = existing.map_or(0, |service| service.index);
             if actual != *expected
-                || self.service_names.get(name) != known.map(|service| &service.id)
+                || self.service_names.get(name) != existing.map(|service| &service.id)
             {
                 let name = name.to_string();
                 return Err(Rejection::OutOfSequence {

@@ -140,21 +140,28 @@ impl State {
     ) -> Result<CommandEffects, Rejection> {
         let index = self.index;
         let voters = self.voters();
-        let ready = self.shred_progress() == Some(ShredProgress::Ready);
+        let is_shred_ready = self.shred_progress() == Some(ShredProgress::Ready);
         let keys = &mut self.cluster_mut()?.store_keys;
-        let locked = keys.unlock.is_some();
-        let wanted = match new.why {
-            RenewalReason::Autolock if locked => return Err(Rejection::Autolock { on: true }),
-            RenewalReason::NoAutolock | RenewalReason::UnlockKey if !locked => {
+        let has_autolock = keys.unlock.is_some();
+        let needs_unlock_key = match new.why {
+            RenewalReason::Autolock if has_autolock => {
+                return Err(Rejection::Autolock { on: true });
+            }
+            RenewalReason::NoAutolock | RenewalReason::UnlockKey if !has_autolock => {
                 return Err(Rejection::Autolock { on: false });
             }
             RenewalReason::Autolock => true,
             RenewalReason::NoAutolock => false,
-            RenewalReason::UnlockKey | RenewalReason::Stores | RenewalReason::Shred => locked,
+            RenewalReason::UnlockKey | RenewalReason::Stores | RenewalReason::Shred => has_autolock,
         };
-        let sealed = new.unlock.as_ref().is_none_or(|key| key.seals.keys().eq(voters.iter()));
-        let due = new.why != RenewalReason::Shred || ready;
-        if new.number != keys.number + 1 || wanted != new.unlock.is_some() || !sealed || !due {
+        let is_sealed_for_voters =
+            new.unlock.as_ref().is_none_or(|key| key.seals.keys().eq(voters.iter()));
+        let is_due = new.why != RenewalReason::Shred || is_shred_ready;
+        if new.number != keys.number + 1
+            || needs_unlock_key != new.unlock.is_some()
+            || !is_sealed_for_voters
+            || !is_due
+        {
             return Err(Rejection::StoreKeysRaced { given: new.number, current: keys.number });
         }
 
@@ -254,8 +261,8 @@ impl State {
     /// encrypt its database.
     pub fn pending_rewrite(&self, member: u64, current: StoreKeyId) -> Option<PendingRewrite> {
         let wanted = self.desired_store_keys(member);
-        let waits = self.store_waits_for_unlock_key(member, current);
-        if waits || !self.store_needs_rewrite(member, current) {
+        let waits_for_key = self.store_waits_for_unlock_key(member, current);
+        if waits_for_key || !self.store_needs_rewrite(member, current) {
             return None;
         }
 
@@ -265,10 +272,10 @@ impl State {
         // While a manager votes, it gets copies of the cluster's keys through the Raft log. After a
         // demotion, these log entries are still on its disk. So the demoted manager has to delete
         // them.
-        let votes = self.members.get(&member).is_some_and(|member| member.voter);
-        let demoted =
-            keys.filter(|keys| !votes && current.number < keys.number).map(|keys| keys.index);
-        Some(PendingRewrite { under: wanted, purge: shred.max(demoted) })
+        let is_voter = self.members.get(&member).is_some_and(|member| member.voter);
+        let demotion_index =
+            keys.filter(|keys| !is_voter && current.number < keys.number).map(|keys| keys.index);
+        Some(PendingRewrite { under: wanted, purge: shred.max(demotion_index) })
     }
 
     /// The keys that a manager's database is encrypted with, as the manager last reported.

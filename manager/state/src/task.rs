@@ -67,18 +67,18 @@ impl State {
         let Some(claimant) = self.nodes.get(&node) else {
             return Err(Rejection::NotAMember { node });
         };
-        let paused = claimant.availability == Availability::Pause;
+        let is_paused = claimant.availability == Availability::Pause;
         // Counting live tasks is slow, so check the cheap upper bound first.
         let is_full = self.tasks.count_by_node(node) >= MAX_LIVE_TASKS
             && self.live_tasks(node).count() >= MAX_LIVE_TASKS;
 
-        if let Some(known) = self.tasks.get(&id) {
+        if let Some(existing) = self.tasks.get(&id) {
             // A node repeats a claim if the response was lost, or if the task ended only because it
             // was missing from the node's list.
-            let can_reclaim = known.end.as_ref().is_none_or(|end| end.missed && !is_full);
-            if known.node != node
-                || known.service != service
-                || known.pod != task.pod
+            let can_reclaim = existing.end.as_ref().is_none_or(|end| end.missed && !is_full);
+            if existing.node != node
+                || existing.service != service
+                || existing.pod != task.pod
                 || !can_reclaim
             {
                 return Err(Rejection::IdTaken { kind: "task", id: id.to_string() });
@@ -86,7 +86,7 @@ impl State {
             self.tasks.insert(Task {
                 end: None,
                 claimed_index: task.claimed_index,
-                ..known.clone()
+                ..existing.clone()
             });
             return Ok(self.claim_effects(id, None));
         }
@@ -95,13 +95,13 @@ impl State {
             return Err(Rejection::TooManyTasks { node, limit: MAX_LIVE_TASKS });
         }
         if is_running {
-            self.tasks.insert(Task { waits_for_node: paused, ..task });
+            self.tasks.insert(Task { waits_for_node: is_paused, ..task });
             return Ok(self.claim_effects(id, None));
         }
         let reason = match self.admission(&task) {
             TaskAdmission::Rejected(reason) => Some(reason),
             TaskAdmission::Admitted | TaskAdmission::Ended => {
-                paused.then(|| PAUSED_REASON.to_owned())
+                is_paused.then(|| PAUSED_REASON.to_owned())
             }
         };
         let end =
@@ -164,7 +164,7 @@ impl State {
             Some(_) => 0,
             None => u64::MAX,
         };
-        let gone: Vec<TaskId> = self
+        let unlisted: Vec<TaskId> = self
             .live_tasks(node)
             .filter(|task| task.claimed_index <= listed_at && !live.contains(&task.id))
             .map(|task| task.id)
@@ -172,7 +172,7 @@ impl State {
 
         let reason = "the node no longer has it".to_owned();
         let end = TaskEnd { at, rejected: false, missed: true, reason };
-        let mut effects = self.end_tasks(gone, &end);
+        let mut effects = self.end_tasks(unlisted, &end);
         effects.rows.extend(self.mark_node_certified(node, ca_number));
         Ok(effects)
     }

@@ -190,8 +190,12 @@ impl State {
         Ok(effects)
     }
 
-    /// `added` is the number of bytes that other commands store first.
-    pub(crate) fn check_template(&self, new: &NewTemplate, added: u64) -> Result<(), Rejection> {
+    /// `pending_bytes` is the number of bytes that other commands store first.
+    pub(crate) fn check_template(
+        &self,
+        new: &NewTemplate,
+        pending_bytes: u64,
+    ) -> Result<(), Rejection> {
         let NewTemplate { name, expected, text, inputs, result, .. } = new;
         let refuse = |why| Err(Rejection::TemplateNotAllowed { name: name.to_string(), why });
         let before = self.secrets.get(&result.id);
@@ -206,7 +210,7 @@ impl State {
                 actual,
             });
         }
-        if self.secret_id(name).is_some_and(|known| known != result.id) {
+        if self.secret_id(name).is_some_and(|existing_id| existing_id != result.id) {
             return Err(Rejection::Exists { kind: "secret", name: name.to_string() });
         }
 
@@ -233,7 +237,7 @@ impl State {
         }
         self.check_value(name, text)?;
         self.check_value(name, &result.value)?;
-        self.check_quota(added + text.size() + result.value.size())
+        self.check_quota(pending_bytes + text.size() + result.value.size())
     }
 
     fn check_input(&self, key: &ValueKey, result: &RotateItem) -> Result<(), Rejection> {
@@ -276,7 +280,7 @@ impl State {
         let has_next_versions = results.iter().all(|result| {
             self.secrets
                 .get(&result.id())
-                .is_some_and(|known| known.last.next() == result.version())
+                .is_some_and(|secret| secret.last.next() == result.version())
         });
         if !has_next_versions || !expected.into_iter().eq(results.iter().map(RenderedResult::id)) {
             return Err(Rejection::ResultsRaced);
@@ -398,7 +402,7 @@ impl State {
         secrets: BTreeSet<SecretId>,
         effects: &mut CommandEffects,
     ) {
-        let all = secrets
+        let with_inputs = secrets
             .iter()
             .flat_map(|id| self.ingredients_of(*id))
             .map(|secret| secret.id)
@@ -410,7 +414,7 @@ impl State {
                 self.erase_secret(id, effects);
             }
         }
-        self.prune_versions(all, effects);
+        self.prune_versions(with_inputs, effects);
     }
 
     pub(crate) fn remove_template(&mut self, id: SecretId) -> Option<Template> {

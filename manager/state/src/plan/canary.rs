@@ -84,11 +84,11 @@ pub fn find_tasks(
     secrets: &BTreeSet<SecretId>,
     prefixes: &[String],
 ) -> Result<BTreeSet<TaskId>, PlanError> {
-    let mut followers = scoped.state.unpinned_tasks(secrets);
-    followers.retain(|task| scoped.service(task.service).is_some());
+    let mut eligible_tasks = scoped.state.unpinned_tasks(secrets);
+    eligible_tasks.retain(|task| scoped.service(task.service).is_some());
     let mut tasks = BTreeSet::new();
     for prefix in prefixes {
-        let mut found = followers.iter().filter(|task| task.id.as_str().starts_with(prefix));
+        let mut found = eligible_tasks.iter().filter(|task| task.id.as_str().starts_with(prefix));
         match (found.next(), found.next()) {
             (Some(task), None) if prefix.len() >= SHORT_ID_LEN => tasks.insert(task.id),
             _ => {

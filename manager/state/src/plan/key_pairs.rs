@@ -26,10 +26,10 @@ pub fn possible_partners(state: &State, changed: &BTreeSet<SecretId>) -> BTreeSe
 }
 
 /// The record for a certificate and a key that do not match once `versions` are current. A pair that
-/// is already in `known` keeps its last matching versions. `None` below cluster level 3.
+/// is already in `recorded` keeps its last matching versions. `None` below cluster level 3.
 pub fn mismatch_record(
     state: &State,
-    known: &[Mismatch],
+    recorded: &[Mismatch],
     pair: [SecretId; 2],
     versions: &BTreeMap<SecretId, Version>,
     is_forced: bool,
@@ -40,9 +40,9 @@ pub fn mismatch_record(
     let [certificate, key] = pair
         .map(|secret| Some(ValueKey { secret, version: state.secrets().get(&secret)?.current }));
     let current = [certificate?, key?];
-    let known = known.iter().find(|known| [known.certificate, known.key] == current);
+    let recorded = recorded.iter().find(|recorded| [recorded.certificate, recorded.key] == current);
     let [matching_certificate, matching_key] =
-        known.map_or(current, Mismatch::last_match).map(|value| value.version);
+        recorded.map_or(current, Mismatch::last_match).map(|value| value.version);
     let [certificate, key] = current.map(|value| ValueKey {
         version: *versions.get(&value.secret).unwrap_or(&value.version),
         ..value

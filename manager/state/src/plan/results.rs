@@ -63,24 +63,24 @@ impl PendingResult {
         cause.unwrap_or(here).key.secret
     }
 
-    /// A message about the value at `placeholder`. `what` is its predicate, such as "is empty".
-    pub fn describe(&self, placeholder: &Placeholder, what: &dyn Display) -> String {
+    /// A message about the value at `placeholder`. `predicate` is its predicate, such as "is empty".
+    pub fn describe(&self, placeholder: &Placeholder, predicate: &dyn Display) -> String {
         let TemplateInput { name, is_new, .. } = &self.inputs[placeholder.input];
         let input = name.as_deref().unwrap_or("a secret outside your scope");
         if self.field.is_some() && !is_new {
-            return format!("{input}: the value {what}");
+            return format!("{input}: the value {predicate}");
         }
         let template = match &self.name {
             Some(name) if self.field.is_some() => {
                 return format!(
-                    "{input}: the new value {what}; a service has this field, or had it before its last update: see \
+                    "{input}: the new value {predicate}; a service has this field, or had it before its last update: see \
                      'keyhole secret inspect {name}'"
                 );
             }
             Some(name) => format!("template {name}, line {}", placeholder.line),
             None => "a template outside your scope".to_owned(),
         };
-        format!("{input}: {template}: the {}value {what}", if *is_new { "new " } else { "" })
+        format!("{input}: {template}: the {}value {predicate}", if *is_new { "new " } else { "" })
     }
 }
 

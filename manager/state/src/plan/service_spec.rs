@@ -158,13 +158,13 @@ impl UpdateArgs<'_> {
             let retained = matching_grants(scoped, service.retained_grants(), text);
             if removed.is_empty() && retained.is_empty() {
                 // A target is not a valid secret name, but only `NAME=VALUE` looks like a value.
-                let shown = if text.contains('=') {
+                let display_name = if text.contains('=') {
                     redact_secret_name(text).to_owned()
                 } else {
                     format!("{text:?}")
                 };
                 return Err(PlanError::NotFound(format!(
-                    "service {} has no grant with the secret or the target {shown}",
+                    "service {} has no grant with the secret or the target {display_name}",
                     service.name
                 )));
             }

@@ -24,10 +24,10 @@ fn unmet(state: &State, name: &ServiceName, spec: &ServiceRequest) -> Option<Str
 
 /// People write two constraints for two machines, but a node has to meet all of them.
 fn contradictory(name: &ServiceName, spec: &ServiceRequest) -> Option<String> {
-    let all = &spec.constraints;
-    let (first, second) = all
+    let constraints = &spec.constraints;
+    let (first, second) = constraints
         .iter()
-        .find_map(|first| Some((first, all.iter().find(|other| first.excludes(other))?)))?;
+        .find_map(|first| Some((first, constraints.iter().find(|other| first.excludes(other))?)))?;
     Some(format!(
         "no node meets both {first} and {second}, so service {name} runs nowhere; for either of them, write '{}'",
         first.or(second)

@@ -32,7 +32,7 @@ pub fn known_fields<'a>(
     if !adopt {
         state.check_store(item)?;
     }
-    let mut known = Vec::new();
+    let mut fields = Vec::new();
     for text in names {
         let name: SecretName = text.parse().map_err(PlanError::invalid)?;
         if !text.starts_with(item.section.prefix()) {
@@ -45,7 +45,7 @@ pub fn known_fields<'a>(
         if let Some(secret) = secret {
             state.check_field(secret, item, adopt)?;
         }
-        known.push(secret.map(|secret| KnownField {
+        fields.push(secret.map(|secret| KnownField {
             id: secret.id,
             current: secret.current,
             next: secret.last.next(),
@@ -53,7 +53,7 @@ pub fn known_fields<'a>(
             is_adopted: secret.origin.is_none(),
         }));
     }
-    Ok(known)
+    Ok(fields)
 }
 
 impl KnownField {

@@ -1,19 +1,19 @@
 //! Cluster-wide problems: quorum, managers, certificates, backups and the quota.
 
 use super::{
-    ClusterFacts, Collector, DAY, EXPIRY_WARNING, HOUR, ManagerFacts, Outage, Problem, ProblemKind,
-    SECOND, short_duration,
+    ClusterFacts, Collector, DAY_NANOS, EXPIRY_WARNING, HOUR_NANOS, ManagerFacts, Outage, Problem,
+    ProblemKind, SECOND_NANOS, short_duration,
 };
 use crate::{Cluster, ForcedRemoval, ShredProgress};
 
 /// As [`EXPIRY_WARNING`], for the root CA. All machines need new certificates after its replacement.
-const CA_EXPIRY_WARNING: u64 = 30 * DAY;
+const CA_EXPIRY_WARNING_NANOS: u64 = 30 * DAY_NANOS;
 /// A daily backup may take two hours longer than the one before.
-const MAX_BACKUP_AGE: u64 = 26 * HOUR;
+const MAX_BACKUP_AGE_NANOS: u64 = 26 * HOUR_NANOS;
 /// Above this share of the quota, new secrets may soon be refused.
 const NEARLY_FULL_PERCENT: u64 = 95;
 /// How long a node is listed after it joins under the name of a forcibly removed one.
-const REJOIN_NOTE_AGE: u64 = 30 * DAY;
+const REJOIN_NOTE_AGE_NANOS: u64 = 30 * DAY_NANOS;
 const RENEW_COMMAND: &str = "keyhole operator renew";
 
 impl Collector<'_> {
@@ -81,25 +81,25 @@ impl Collector<'_> {
     }
 
     fn check_certificates(&mut self, facts: &ClusterFacts) {
-        if self.expires_within(CA_EXPIRY_WARNING, facts.ca_expiry) {
-            let what = "after that, no machine can connect";
+        if self.expires_within(CA_EXPIRY_WARNING_NANOS, facts.ca_expiry) {
+            let detail = "after that, no machine can connect";
             let problem = self.expiry_problem(
                 "root CA",
                 "root CA",
                 facts.ca_expiry,
-                what,
+                detail,
                 "keyhole cluster ca --rotate",
             );
             self.add(Problem { kind: ProblemKind::RootCa, ..problem });
         }
         // Managers renew their own certificates long before they expire.
         if self.has_expired(facts.certificate_expiry) {
-            let what = "compare its clock with those of the others";
+            let detail = "compare its clock with those of the others";
             self.add(self.expiry_problem(
                 "manager",
                 "this manager",
                 facts.certificate_expiry,
-                what,
+                detail,
                 "date -u",
             ));
         }
@@ -112,17 +112,18 @@ impl Collector<'_> {
             let certificate_expiry = operator.certificate_expiry();
             let expiry = state.access_expiry(operator);
             // Scale the warning period, or a short-lived certificate would always be listed.
-            let soon = EXPIRY_WARNING.min(operator.seconds.saturating_mul(SECOND) / 4);
-            let (what, command) = if self.has_expired(expiry) {
+            let warning_nanos =
+                EXPIRY_WARNING.min(operator.seconds.saturating_mul(SECOND_NANOS) / 4);
+            let (detail, command) = if self.has_expired(expiry) {
                 ("remove this operator, and create it again", format!("keyhole operator rm {name}"))
             } else if expiry < certificate_expiry {
                 ("it ends with the previous root CA; as this operator", RENEW_COMMAND.to_owned())
-            } else if self.expires_within(soon, expiry) {
+            } else if self.expires_within(warning_nanos, expiry) {
                 ("its certificate; as this operator", RENEW_COMMAND.to_owned())
             } else {
                 continue;
             };
-            self.add(self.expiry_problem("operator", name, expiry, what, &command));
+            self.add(self.expiry_problem("operator", name, expiry, detail, &command));
         }
     }
 
@@ -133,8 +134,8 @@ impl Collector<'_> {
             Some(_) if cluster.backup_predates_ca() => {
                 "the last one is older than the root CA".to_owned()
             }
-            Some(at) if self.age(at) > MAX_BACKUP_AGE => {
-                format!("the last one was made {} ago", short_duration(self.age(at)))
+            Some(at) if self.age_nanos(at) > MAX_BACKUP_AGE_NANOS => {
+                format!("the last one was made {} ago", short_duration(self.age_nanos(at)))
             }
             Some(_) => return,
         };
@@ -143,9 +144,9 @@ impl Collector<'_> {
 
     fn check_manager_token(&mut self, cluster: &Cluster) {
         if let Some(at) = cluster.manager_token_shown_at
-            && self.age(at) >= DAY
+            && self.age_nanos(at) >= DAY_NANOS
         {
-            let age = short_duration(self.age(at));
+            let age = short_duration(self.age_nanos(at));
             let text =
                 format!("the join token for managers was shown {age} ago, and gives all secrets");
             let command = "keyhole cluster join-token --rotate --expiry 1h manager";
@@ -157,9 +158,9 @@ impl Collector<'_> {
         let state = self.visible.state;
         let percent = state.value_bytes().saturating_mul(100) / cluster.quota_bytes.max(1);
         if percent >= NEARLY_FULL_PERCENT {
-            let double =
+            let doubled_mib =
                 state.value_bytes().max(cluster.quota_bytes).saturating_mul(2).div_ceil(1 << 20);
-            let command = format!("keyhole cluster update --quota {double}MiB");
+            let command = format!("keyhole cluster update --quota {doubled_mib}MiB");
             self.add(Problem::new(
                 ProblemKind::Quota,
                 "",
@@ -190,8 +191,8 @@ impl Collector<'_> {
     /// Skips Kubernetes nodes, which rejoin automatically and without a join token.
     fn check_rejoined_nodes(&mut self, removals: &[ForcedRemoval]) {
         for node in self.visible.state.nodes().values().filter(|node| !node.is_in_kubernetes()) {
-            let age = self.age(node.joined_at);
-            if age < REJOIN_NOTE_AGE
+            let age = self.age_nanos(node.joined_at);
+            if age < REJOIN_NOTE_AGE_NANOS
                 && removals.iter().any(|removal| {
                     removal.hostname == node.hostname && removal.at <= node.joined_at
                 })
@@ -226,7 +227,7 @@ impl Collector<'_> {
                 self.add(Problem::new(ProblemKind::Store, hostname, text, command));
             }
         }
-        if state.shred_progress().is_some_and(|standing| standing != ShredProgress::Done) {
+        if state.shred_progress().is_some_and(|progress| progress != ShredProgress::Done) {
             let text = "it is not finished, so deleted values may still be on disks";
             self.add(Problem::new(ProblemKind::Shred, "", text, command));
         }

@@ -19,23 +19,24 @@ impl Collector<'_> {
             })
             .map(|node| (&node.hostname, node))
             .collect();
-        for (id, answer) in &self.facts.nodes {
+        for (id, poll_result) in &self.facts.nodes {
             let Some(node) = state.nodes().get(id) else { continue };
             let unknown = |text: &str, command: &str| {
                 Problem::new(ProblemKind::Unknown, &node.hostname, text, command)
             };
-            let problem = match answer {
+            let problem = match poll_result {
                 NodePollResult::Complete => continue,
                 NodePollResult::Offline(Outage { since }) => {
                     if node.former_certificate
                         && let Some(deadline) = former_ca_deadline
                     {
-                        let what = "it has to connect while the previous root CA is trusted; there";
+                        let detail =
+                            "it has to connect while the previous root CA is trusted; there";
                         self.add(self.expiry_problem(
                             "node",
                             &node.hostname,
                             deadline,
-                            what,
+                            detail,
                             "keyhole node status",
                         ));
                     }
@@ -67,8 +68,9 @@ impl Collector<'_> {
             *groups.entry((service, *node, refusal)).or_default() += 1;
         }
         for ((service, node, refusal), count) in groups {
-            let known = self.visible.find_service(service, crate::LookupIntent::Grant).ok();
-            if known.is_none() && self.facts.cluster.is_none() {
+            let visible_service =
+                self.visible.find_service(service, crate::LookupIntent::Grant).ok();
+            if visible_service.is_none() && self.facts.cluster.is_none() {
                 continue;
             }
             let hostname = self.hostname(node);
@@ -78,8 +80,8 @@ impl Collector<'_> {
                 (None, 1) => format!("1 task on {hostname} waits for them"),
                 (None, _) => format!("{count} tasks on {hostname} wait for them"),
             };
-            let name = known.map_or(service, |service| service.name.as_str());
-            let command = match known {
+            let name = visible_service.map_or(service, |service| service.name.as_str());
+            let command = match visible_service {
                 Some(_) => format!("keyhole service ps {name}"),
                 None => {
                     text += "; there";

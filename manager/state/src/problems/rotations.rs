@@ -2,7 +2,9 @@
 
 use keyhole_domain::{Timestamp, rollback_command};
 
-use super::{Collector, Problem, ProblemKind, ROTATION_GRACE, short_duration, status_command};
+use super::{
+    Collector, Problem, ProblemKind, ROTATION_GRACE_NANOS, short_duration, status_command,
+};
 use crate::{CredentialStatus, Rotation};
 
 impl Collector<'_> {
@@ -40,9 +42,10 @@ impl Collector<'_> {
             return None;
         }
         let (old, _) = rotation.unrevoked().filter(|(old, _)| *old < version).last()?;
-        let left = short_duration(until.0.checked_sub(self.facts.now.0)?);
-        let text =
-            format!("no login with version {version} was seen; if it does not work, within {left}");
+        let time_left = short_duration(until.0.checked_sub(self.facts.now.0)?);
+        let text = format!(
+            "no login with version {version} was seen; if it does not work, within {time_left}"
+        );
         let command = rollback_command(&[(&rotation.name, old)]);
         Some(Problem::new(ProblemKind::NoLogin, rotation.name.as_str(), text, command))
     }
@@ -89,8 +92,8 @@ impl Collector<'_> {
             .zip(rotator.interval)
             .map(|(newest, interval)| Timestamp(newest.created_at.0.saturating_add(interval)));
         let due = rotation.asked.map(|asked| asked.at).into_iter().chain(scheduled).min()?;
-        let late = self.age(due);
-        (late > ROTATION_GRACE)
-            .then(|| (format!("a new credential is {} late", short_duration(late)), command))
+        let delay_nanos = self.age_nanos(due);
+        (delay_nanos > ROTATION_GRACE_NANOS)
+            .then(|| (format!("a new credential is {} late", short_duration(delay_nanos)), command))
     }
 }

@@ -14,8 +14,8 @@ impl Collector<'_> {
     pub(super) fn check_old_versions(&mut self) {
         let mut oldest: BTreeMap<(SecretId, ServiceId, NodeId), Version> = BTreeMap::new();
         for OldVersionUse { secret, service, node, version } in &self.facts.old_uses {
-            let known = oldest.entry((*secret, *service, *node)).or_insert(*version);
-            *known = (*known).min(*version);
+            let oldest_version = oldest.entry((*secret, *service, *node)).or_insert(*version);
+            *oldest_version = (*oldest_version).min(*version);
         }
         for (&(secret, service, node), &version) in &oldest {
             // Report an outdated input once, rather than once for each of its results.
@@ -38,7 +38,7 @@ impl Collector<'_> {
                 "{} on {hostname} uses version {version} of {}, {} after the rotation",
                 service.name,
                 secret.current,
-                short_duration(self.age(at))
+                short_duration(self.age_nanos(at))
             );
             self.add(Problem {
                 at,
@@ -103,7 +103,7 @@ impl Collector<'_> {
 
             let subject =
                 if is_current { "it".to_owned() } else { format!("version {}", value.version) };
-            let what = match &names[..] {
+            let usage = match &names[..] {
                 // The caller must not learn whether a service outside its scope uses the secret.
                 [] if is_current && self.facts.cluster.is_none() => {
                     format!("you see no service that uses {subject}")
@@ -123,7 +123,7 @@ impl Collector<'_> {
                 };
             self.add(Problem {
                 names,
-                ..self.expiry_problem("secret", secret.name.as_str(), *at, &what, &command)
+                ..self.expiry_problem("secret", secret.name.as_str(), *at, &usage, &command)
             });
         }
     }
@@ -189,7 +189,7 @@ impl Collector<'_> {
             let text = format!(
                 "version {} has had no verdict for {}; {advice}",
                 canary_version.version,
-                short_duration(self.age(at))
+                short_duration(self.age_nanos(at))
             );
             let command = rollback_command(&[(&secret.name, secret.current)]);
             self.add(Problem {
@@ -202,13 +202,13 @@ impl Collector<'_> {
     pub(super) fn check_unused(&mut self) {
         let names = self.facts.unused.clone();
         let [first, others @ ..] = &names[..] else { return };
-        let none = match self.facts.cluster {
+        let no_user_text = match self.facts.cluster {
             Some(_) => "no service has",
             None => "you see no service that has",
         };
         let text = match others.len() {
-            0 => format!("{first}: {none} it"),
-            more => format!("{first} and {more} more: {none} them"),
+            0 => format!("{first}: {no_user_text} it"),
+            more => format!("{first} and {more} more: {no_user_text} them"),
         };
         let note =
             Problem::new(ProblemKind::Unused, "", text, format!("keyhole secret inspect {first}"));

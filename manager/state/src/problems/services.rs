@@ -5,11 +5,11 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use keyhole_domain::{ServiceId, Timestamp, min_level, rollback_command};
 
-use super::{Collector, MINUTE, Problem, ProblemKind, RefusedStart, short_duration};
+use super::{Collector, MINUTE_NANOS, Problem, ProblemKind, RefusedStart, short_duration};
 use crate::{LookupIntent, Mismatch, Task, TaskAdmission};
 
 /// The kubelet retries a waiting pod every two minutes, which keeps its problem listed.
-const REFUSAL_AGE: u64 = 10 * MINUTE;
+const REFUSAL_AGE_NANOS: u64 = 10 * MINUTE_NANOS;
 /// Checking a service scans all nodes, so only the most recently changed services are checked.
 const MAX_COMPARED_SERVICES: usize = 100;
 
@@ -48,9 +48,10 @@ impl Collector<'_> {
                 Some(targets) => rollback_command(&Vec::from_iter(targets)),
                 None => format!("keyhole secret history {}", secret.name),
             };
-            let held = if mismatch.is_forced { "" } else { ", so programs are not notified" };
+            let consequence =
+                if mismatch.is_forced { "" } else { ", so programs are not notified" };
             let text = format!(
-                "{}{held}; rotate the other file, or go back",
+                "{}{consequence}; rotate the other file, or go back",
                 visible.describe_mismatch(mismatch)
             );
             self.add(Problem::new(ProblemKind::Mismatch, secret.name.as_str(), text, command));
@@ -70,7 +71,7 @@ impl Collector<'_> {
         let mut newest: BTreeMap<_, (Timestamp, &Task, String)> = BTreeMap::new();
         for task in state.tasks().values() {
             let Some(end) = &task.end else { continue };
-            if !end.rejected || self.age(end.at) >= REFUSAL_AGE {
+            if !end.rejected || self.age_nanos(end.at) >= REFUSAL_AGE_NANOS {
                 continue;
             }
             let waits_for_node = state
@@ -87,11 +88,11 @@ impl Collector<'_> {
         for (at, task, reason) in newest.into_values() {
             let Some(service) = self.visible.service(task.service) else { continue };
             let hostname = self.hostname(task.node);
-            let who =
+            let task_label =
                 task.pod.as_ref().map_or_else(|| "a task".to_owned(), |pod| format!("pod {pod}"));
             let text = format!(
-                "{who} on {hostname} could not start {} ago: {reason}",
-                short_duration(self.age(at))
+                "{task_label} on {hostname} could not start {} ago: {reason}",
+                short_duration(self.age_nanos(at))
             );
             let command = format!("keyhole service ps {}", service.name);
             self.add(Problem {

@@ -2,7 +2,7 @@
 
 use keyhole_domain::{SectionName, rollback_command};
 
-use super::{Collector, Problem, ProblemKind, ROTATION_GRACE, SectionFacts, short_duration};
+use super::{Collector, Problem, ProblemKind, ROTATION_GRACE_NANOS, SectionFacts, short_duration};
 
 impl Collector<'_> {
     pub(super) fn check_syncs(&mut self) {
@@ -28,7 +28,7 @@ impl Collector<'_> {
     }
 
     fn sync_problem(&self, name: &SectionName, facts: &SectionFacts) -> Option<Problem> {
-        let age = self.age(facts.last_success);
+        let age = self.age_nanos(facts.last_success);
         let find_rotator = if self.facts.kubernetes.is_some() {
             "kubectl get pods -A -l app.kubernetes.io/component=rotator"
         } else {
@@ -41,7 +41,7 @@ impl Collector<'_> {
             )
         } else if !facts.problem.is_empty() {
             (self.describe_failure(facts), check_command(name))
-        } else if age > facts.interval.saturating_add(ROTATION_GRACE) {
+        } else if age > facts.interval.saturating_add(ROTATION_GRACE_NANOS) {
             ("its run has not finished".to_owned(), check_command(name))
         } else {
             return None;

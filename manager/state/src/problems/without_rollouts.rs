@@ -5,12 +5,12 @@ use std::collections::BTreeMap;
 
 use keyhole_domain::{SecretId, ServiceId, Verdict, Version, rollback_command};
 
-use super::{Collector, DAY, Problem, ProblemKind, ProgramExit, StoppedRestart};
+use super::{Collector, DAY_NANOS, Problem, ProblemKind, ProgramExit, StoppedRestart};
 
 /// This many new tasks must fail before a version is blamed.
 const MIN_FAILED_STARTS: usize = 3;
 /// After this time, a version is no longer suspected when new tasks fail.
-const SUSPECT_PERIOD: u64 = 7 * DAY;
+const SUSPECT_PERIOD_NANOS: u64 = 7 * DAY_NANOS;
 
 impl Collector<'_> {
     pub(super) fn check_exits(&mut self) {
@@ -24,11 +24,11 @@ impl Collector<'_> {
             else {
                 continue;
             };
-            let failed = exits.iter().filter(|exit| exit.has_failed == Verdict::Yes).count();
-            let is_suspected =
-                secret.last > Version::FIRST && self.age(secret.current_since()) < SUSPECT_PERIOD;
+            let failure_count = exits.iter().filter(|exit| exit.has_failed == Verdict::Yes).count();
+            let is_suspected = secret.last > Version::FIRST
+                && self.age_nanos(secret.current_since()) < SUSPECT_PERIOD_NANOS;
             let has_evidence =
-                failed >= MIN_FAILED_STARTS || exits.iter().any(|exit| exit.ran_before);
+                failure_count >= MIN_FAILED_STARTS || exits.iter().any(|exit| exit.ran_before);
             if !is_suspected || !has_evidence {
                 continue;
             }

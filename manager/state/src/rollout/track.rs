@@ -227,8 +227,10 @@ impl State {
         let mut secrets: VersionSwitches = if switches.len() <= MAX_SHARED_SECRETS {
             switches.clone()
         } else {
-            let own = carriers.iter().flat_map(|id| self.ingredients_of(*id));
-            own.filter_map(|secret| Some((secret.id, *switches.get(&secret.id)?))).collect()
+            let service_secrets = carriers.iter().flat_map(|id| self.ingredients_of(*id));
+            service_secrets
+                .filter_map(|secret| Some((secret.id, *switches.get(&secret.id)?)))
+                .collect()
         };
         secrets.retain(|id, _| self.template(*id).is_none());
         if secrets.is_empty() {
@@ -249,8 +251,9 @@ impl State {
                 && (progress.pause.is_some()
                     || progress.failure.as_ref().is_some_and(|failure| failure.change == *change))
             {
-                let failed = change.secrets.iter().filter(|secret| secret.previous.is_some());
-                secrets.extend(failed.map(|secret| (secret.id, secret.previous)));
+                let failed_secrets =
+                    change.secrets.iter().filter(|secret| secret.previous.is_some());
+                secrets.extend(failed_secrets.map(|secret| (secret.id, secret.previous)));
             }
         }
         secrets.into_iter().map(|(id, previous)| ChangedSecret { id, previous }).collect()
@@ -264,9 +267,9 @@ impl State {
         effects: &mut CommandEffects,
     ) {
         let (mut secrets, mut earlier, progress) = match self.rollouts.remove(&service) {
-            Some(mut known) => {
-                known.earlier.push(known.change);
-                (known.secrets, known.earlier, known.progress)
+            Some(mut ongoing) => {
+                ongoing.earlier.push(ongoing.change);
+                (ongoing.secrets, ongoing.earlier, ongoing.progress)
             }
             None => Default::default(),
         };
