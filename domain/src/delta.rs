@@ -126,9 +126,9 @@ impl AssignmentDelta {
         }
         for (id, grants) in self.grants {
             let index = find(&tasks, id).map_err(|_| DeltaError::UnknownTask(id))?;
-            let own_grants = Arc::make_mut(&mut tasks[index].grants);
+            let task_grants = Arc::make_mut(&mut tasks[index].grants);
             for grant in grants {
-                let Some(slot) = own_grants.iter_mut().find(|old| old.id == grant.id) else {
+                let Some(slot) = task_grants.iter_mut().find(|old| old.id == grant.id) else {
                     return Err(DeltaError::UnknownGrant { task: id, grant: grant.id });
                 };
                 *slot = grant;

@@ -26,9 +26,9 @@ impl<'a> Carrier<'a> {
     /// Whether this version of the carrier is older than the secret's current version, and so
     /// cannot contain it.
     pub(crate) fn predates_current(self, version: Version) -> bool {
-        let own = self.stored.and_then(|stored| stored.versions.get(version));
+        let carried = self.stored.and_then(|stored| stored.versions.get(version));
         let current = self.secret.versions.get(self.secret.current);
-        own.zip(current).is_some_and(|(own, current)| own.index < current.index)
+        carried.zip(current).is_some_and(|(carried, current)| carried.index < current.index)
     }
 
     /// The version of the secret that this version of the carrier contains. A result that was

@@ -48,8 +48,8 @@ pub fn awaited_nodes(state: &State, change: &Change) -> BTreeSet<NodeId> {
         Change::Services(services)
             if state.level() >= min_level::REVOCATIONS || all_exist(state, services) =>
         {
-            let known = services.iter().filter_map(|name| state.service_id(name));
-            let tasks = known.flat_map(|service| state.tasks_of_service(service));
+            let service_ids = services.iter().filter_map(|name| state.service_id(name));
+            let tasks = service_ids.flat_map(|service| state.tasks_of_service(service));
             (Caller::ServiceWait, tasks.collect())
         }
         // Below cluster level 3, nothing records where a removed service has run.
@@ -89,17 +89,17 @@ fn unpinned_tasks<'a>(state: &'a State, secrets: &BTreeSet<SecretId>) -> Vec<&'a
         .flat_map(|secret| state.users_of(*secret))
         .map(|service| (service.id, service))
         .collect();
-    let follows = |grants: &[Grant]| {
+    let has_changed_grant = |grants: &[Grant]| {
         grants.iter().any(|grant| grant.pinned.is_none() && changed.contains(&grant.secret))
     };
     let mut tasks = Vec::new();
     for service in users.into_values() {
-        let spec_follows = follows(&service.spec.grants);
+        let is_spec_affected = has_changed_grant(&service.spec.grants);
         tasks.extend(state.tasks_of_service(service.id).filter(|task| {
             if service.retained.is_empty() {
-                spec_follows
+                is_spec_affected
             } else {
-                follows(service.grants_of(task.id))
+                has_changed_grant(service.grants_of(task.id))
             }
         }));
     }

@@ -47,8 +47,8 @@ pub fn reported_holders<'a>(
     carrier: SecretId,
     reads: &TaskReads,
 ) -> Vec<(&'a Secret, Holder)> {
-    let known = state.tasks().get(&task).filter(|task| task.node == node);
-    let Some(service) = known.and_then(|task| state.services().get(&task.service)) else {
+    let claimed_task = state.tasks().get(&task).filter(|task| task.node == node);
+    let Some(service) = claimed_task.and_then(|task| state.services().get(&task.service)) else {
         return Vec::new();
     };
 
@@ -126,7 +126,7 @@ fn task_findings(reads: &TaskReads, carrier: Carrier<'_>, pattern: ReadPattern) 
         let version = match process.version.map(|version| carrier.contents(version)) {
             Ok(None) => continue,
             Ok(Some(held)) => held.exact().ok_or(UnknownVersion::Pruned),
-            Err(doubt) => Err(doubt),
+            Err(unknown) => Err(unknown),
         };
         let held = version.map_or(HeldVersion::Any, HeldVersion::Exactly);
         findings.push((held, Reason::Process(Process { version, ..process.clone() })));
@@ -154,15 +154,16 @@ fn unclaimed_task_holders(
             }
             let name = reads.service.as_deref().unwrap_or_default();
             let service = state.find_service(name, LookupIntent::Grant).ok();
-            let pattern = service.and_then(|known| state.read_patterns(known.id).remove(&carrier));
+            let pattern =
+                service.and_then(|service| state.read_patterns(service.id).remove(&carrier));
             let findings = task_findings(
                 reads,
                 Carrier::new(state, carrier, secret),
                 pattern.unwrap_or_default(),
             );
             holders.extend(findings.into_iter().map(|(version, reason)| Holder {
-                service: service.map_or(name, |known| known.name.as_str()).to_owned(),
-                service_id: service.map(|known| known.id),
+                service: service.map_or(name, |service| service.name.as_str()).to_owned(),
+                service_id: service.map(|service| service.id),
                 node: Some(node),
                 task: Some(*task),
                 carrier,

@@ -84,18 +84,18 @@ pub fn still_in_use(
 /// The removed parties that may know a stored version, according to the state.
 pub fn known_to(state: &State, secret: &Secret, version: Version) -> Vec<KnownTo> {
     let Some(stored) = secret.versions.get(version) else { return Vec::new() };
-    let mut known = Vec::new();
+    let mut parties = Vec::new();
     // A local user is not an operator. Names can be reused, so the creation time matters too.
     if let Ok(author) = stored.author.parse::<OperatorName>() {
         let mut operators = state.operators().values();
         if !operators
             .any(|operator| operator.name == author && operator.created_at <= stored.created_at)
         {
-            known.push(KnownTo::RemovedOperator(author.to_string()));
+            parties.push(KnownTo::RemovedOperator(author.to_string()));
         }
     }
     if secret.on_removed_node.is_some_and(|newest| version <= newest) {
-        known.push(KnownTo::RemovedNode);
+        parties.push(KnownTo::RemovedNode);
     }
-    known
+    parties
 }

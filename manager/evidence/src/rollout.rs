@@ -90,7 +90,7 @@ pub fn assess(
         None => inputs.advance(&faults, &mut progress),
     };
 
-    let left_alone = inputs.outdated().filter(|replica| !inputs.is_restartable(&replica.id));
+    let not_restartable = inputs.outdated().filter(|replica| !inputs.is_restartable(&replica.id));
     Assessment {
         is_finished: inputs.is_finished(&phase, &progress),
         healthy: observed
@@ -99,7 +99,7 @@ pub fn assess(
             .filter(|replica| inputs.has_change(replica) && inputs.unproven(replica).is_none())
             .count(),
         outdated: inputs.pending_restarts().count(),
-        unrestartable: left_alone.map(|replica| replica.id.clone()).collect(),
+        unrestartable: not_restartable.map(|replica| replica.id.clone()).collect(),
         progress,
         phase,
     }
@@ -127,8 +127,9 @@ impl<'a> Inputs<'a> {
     fn skipped(self) -> u32 {
         let running =
             self.state.tasks_of_service(self.service.id).filter(|task| task.end.is_none());
-        let refused = running.filter(|task| self.state.admission(task) != TaskAdmission::Admitted);
-        (self.observed.offline.len() + refused.count()).try_into().unwrap_or(u32::MAX)
+        let without_files =
+            running.filter(|task| self.state.admission(task) != TaskAdmission::Admitted);
+        (self.observed.offline.len() + without_files.count()).try_into().unwrap_or(u32::MAX)
     }
 
     fn has_answered(self, node: NodeId) -> bool {

@@ -143,7 +143,7 @@ impl Decoded {
 
 /// Decodes the lines of one file.
 pub struct Decoder {
-    needs: LineKinds,
+    line_kinds: LineKinds,
     /// The parts of a large event so far.
     partial: Option<EventLine>,
 }
@@ -151,8 +151,8 @@ pub struct Decoder {
 const SUPPRESSED: &str = "has only counted some refused requests, because there were too many";
 
 impl Decoder {
-    pub fn new(needs: LineKinds) -> Self {
-        Self { needs, partial: None }
+    pub fn new(line_kinds: LineKinds) -> Self {
+        Self { line_kinds, partial: None }
     }
 
     /// Whether more parts of a split event are expected.
@@ -162,7 +162,7 @@ impl Decoder {
 
     /// Decodes the next line, unless it is of a kind that is not needed.
     pub fn decode(&mut self, line: &[u8]) -> Decoded {
-        let LineKinds { reads, tasks } = self.needs;
+        let LineKinds { reads, tasks } = self.line_kinds;
         if (!reads && line.starts_with(b"{\"read\":")) || (!tasks && is_task_event(line)) {
             return Decoded::default();
         }
@@ -293,7 +293,7 @@ impl OtherLine {
 
     fn into_gap(self) -> Option<Gap> {
         let at = self.at.as_deref().and_then(parse_time);
-        let time = |dated: Option<Timestamped>| dated.map(|dated| dated.at);
+        let time = |timestamped: Option<Timestamped>| timestamped.map(|timestamped| timestamped.at);
         let gaps = [
             (time(self.snapshot), Missing::Changes, "got the earlier changes as a snapshot"),
             (time(self.missing), Missing::All, "has lost lines of its audit"),

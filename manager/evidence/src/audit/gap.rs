@@ -32,8 +32,8 @@ impl Gap {
     pub(super) const HIDDEN_SERVICES: Self =
         Self::new(Self::ALWAYS, Missing::All, "has rows about services outside your scope");
 
-    pub const fn new(until: u64, missing: Missing, why: &'static str) -> Self {
-        Self { until, missing, reason: why }
+    pub const fn new(until: u64, missing: Missing, reason: &'static str) -> Self {
+        Self { until, missing, reason }
     }
 
     pub(super) fn may_hide(&self, kind: Missing) -> bool {

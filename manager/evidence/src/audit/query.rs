@@ -35,7 +35,7 @@ pub trait Log {
     fn scan<T>(
         &self,
         since: u64,
-        needs: LineKinds,
+        line_kinds: LineKinds,
         limit: usize,
         select: impl FnMut(Entry) -> Option<T>,
         consume: impl FnMut(T) -> ControlFlow<()>,
@@ -45,14 +45,14 @@ pub trait Log {
     fn for_each(
         &self,
         since: u64,
-        needs: LineKinds,
+        line_kinds: LineKinds,
         mut visit: impl FnMut(Entry),
     ) -> io::Result<()> {
         let select = |entry| {
             visit(entry);
             None
         };
-        self.scan(since, needs, 0, select, ControlFlow::Continue)
+        self.scan(since, line_kinds, 0, select, ControlFlow::Continue)
     }
 }
 
@@ -171,16 +171,18 @@ impl Query {
         Self { filter, scope, actor_id: actor_id.map(|id| id.to_string()) }
     }
 
-    fn is_actor(&self, who: &EventActor) -> bool {
+    fn is_actor(&self, event_actor: &EventActor) -> bool {
         let Some(actor) = &self.filter.actor else { return false };
         let has_id = |id: &String| self.actor_id.as_ref() == Some(id);
-        match who {
+        match event_actor {
             EventActor::Operator { id, name } => has_id(id) || matches_node(actor, id, name),
             EventActor::Local { uid, login_uid, .. } => {
                 parse_uid(actor).is_some_and(|wanted| wanted == *uid || Some(wanted) == *login_uid)
             }
             EventActor::Node { id } => has_id(id) || matches_node(actor, id, id),
-            EventActor::Joiner { .. } | EventActor::Manager { .. } => who.to_string() == *actor,
+            EventActor::Joiner { .. } | EventActor::Manager { .. } => {
+                event_actor.to_string() == *actor
+            }
         }
     }
 

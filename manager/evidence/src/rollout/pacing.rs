@@ -20,7 +20,7 @@ impl<'a> Inputs<'a> {
         let mut obstacles = self.update_batch(progress);
         obstacles.extend(self.other_obstacles(progress));
         let obstacle = obstacles.into_iter().min_by_key(|obstacle| obstacle.kind);
-        let fatal = self.fatal(faults, obstacle.as_ref(), progress);
+        let fatal_finding = self.fatal_finding(faults, obstacle.as_ref(), progress);
 
         let has_work = !progress.restarts.is_empty() || self.pending_restarts().next().is_some();
         // The replicas of a node that is offline may still need their restart.
@@ -29,7 +29,7 @@ impl<'a> Inputs<'a> {
         if !has_work && !may_have_work {
             progress.pause = None;
         } else if has_work && progress.pause.is_none() && !self.rollout.change.is_urgent {
-            progress.pause.clone_from(&fatal);
+            progress.pause.clone_from(&fatal_finding);
         }
         if progress.pause.is_none() {
             self.begin_restarts(obstacle.is_none(), progress);
@@ -40,7 +40,7 @@ impl<'a> Inputs<'a> {
             .first()
             .map(|restart| finding(&restart.replica, FindingKind::Stopping, None));
         match (
-            progress.pause.clone().or(fatal),
+            progress.pause.clone().or(fatal_finding),
             obstacle.or(stopping),
             self.observed.unresponsive.first(),
         ) {
@@ -228,7 +228,7 @@ impl<'a> Inputs<'a> {
         for replica in &self.observed.replicas {
             let Some(unproven) = self.unproven(replica) else { continue };
             let is_job = replica.id.platform == Platform::Job;
-            let counts = match self.health(replica) {
+            let is_obstacle = match self.health(replica) {
                 // New jobs may start continuously, and must not block the rollout.
                 Health::Healthy => {
                     self.has_change(replica) && replica.started_at <= progress.active_at
@@ -238,7 +238,7 @@ impl<'a> Inputs<'a> {
                     !is_job && (self.has_change(replica) || is_restarting)
                 }
             };
-            if counts {
+            if is_obstacle {
                 obstacles.push(unproven);
             }
         }
@@ -253,7 +253,7 @@ impl<'a> Inputs<'a> {
     }
 
     /// Why the latest change has failed.
-    fn fatal(
+    fn fatal_finding(
         self,
         faults: &[Fault<'_>],
         obstacle: Option<&Finding>,

@@ -151,7 +151,7 @@ impl<'a> Report<'a> {
     /// The lines for `keyhole status`.
     pub fn problems(&self) -> Vec<Problem> {
         let Inputs { service, rollout, observed, .. } = self.inputs;
-        let Assessment { progress, phase, unrestartable: left_alone, .. } = &self.assessment;
+        let Assessment { progress, phase, unrestartable, .. } = &self.assessment;
         let line = |kind, text: String, command| Problem {
             at: rollout.change.at,
             ..Problem::new(kind, service.name.as_str(), text, command)
@@ -172,7 +172,7 @@ impl<'a> Report<'a> {
             problems.push(line(ProblemKind::Rollout, summary, command));
         }
         if let Some(replica) =
-            left_alone.iter().find(|replica| replica.platform == Platform::Process)
+            unrestartable.iter().find(|replica| replica.platform == Platform::Process)
         {
             problems.push(line(
                 ProblemKind::Restart,
@@ -275,7 +275,7 @@ impl<'a> Report<'a> {
     }
 
     fn describe(&self, finding: &Finding) -> String {
-        let what = match finding.kind {
+        let predicate = match finding.kind {
             FindingKind::UnhandledSignal => {
                 "was killed by the signal of --on-rotate, which it does not handle"
             }
@@ -291,8 +291,8 @@ impl<'a> Report<'a> {
         };
         let location = self.location(&finding.replica);
         match &finding.detail {
-            Some(detail) => format!("{location} {what} ({detail})"),
-            None => format!("{location} {what}"),
+            Some(detail) => format!("{location} {predicate} ({detail})"),
+            None => format!("{location} {predicate}"),
         }
     }
 

@@ -166,8 +166,8 @@ pub(super) fn access_path(
             .any(|carrier| visible.secret(carrier.id).is_some())
             .then_some("can grant it to a task"),
         Role::Rotator => {
-            let known = visible.secret(secret)?;
-            let has_source = state.rotations().contains_key(&secret) || known.origin.is_some();
+            let stored = visible.secret(secret)?;
+            let has_source = state.rotations().contains_key(&secret) || stored.origin.is_some();
             has_source.then_some("makes its values")
         }
         Role::Backup => Some("makes backups, which its recipients can open"),

@@ -64,9 +64,9 @@ impl Query {
         let mut rows = Vec::new();
         let mut bytes = 0;
         let mut truncation = None;
-        let needs =
+        let line_kinds =
             LineKinds { reads: false, tasks: filter.node.is_some() || filter.actor.is_some() };
-        log.scan(filter.since, needs, MAX_CHANGES + 1, select, |row| {
+        log.scan(filter.since, line_kinds, MAX_CHANGES + 1, select, |row| {
             bytes += row.text.len();
             if rows.len() == MAX_CHANGES || bytes > MAX_RESULT_BYTES {
                 truncation = Some(Gap::new(row.at, Missing::All, TOO_MANY_CHANGES));

@@ -112,9 +112,9 @@ impl Query {
             _ => None,
         };
 
-        let needs = LineKinds { reads: false, tasks: true };
+        let line_kinds = LineKinds { reads: false, tasks: true };
         let mut hit_gap = false;
-        log.scan(self.filter.since, needs, usize::MAX, select, |step| {
+        log.scan(self.filter.since, line_kinds, usize::MAX, select, |step| {
             let Step::Change { index, undo, actor } = step else {
                 hit_gap = true;
                 return ControlFlow::Break(());

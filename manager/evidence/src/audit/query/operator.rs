@@ -102,9 +102,9 @@ impl OperatorHistory {
         let since = query.filter.since;
         let mut history = Self { name, since, is_active, ..Self::default() };
 
-        let needs = LineKinds { reads: false, tasks: false };
+        let line_kinds = LineKinds { reads: false, tasks: false };
         let mut snapshot_at = 0;
-        log.for_each(0, needs, |entry| match entry {
+        log.for_each(0, line_kinds, |entry| match entry {
             Entry::Change(event) | Entry::Request(event)
                 if event.succeeded() && event.index <= last_index =>
             {

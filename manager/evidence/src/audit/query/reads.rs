@@ -11,9 +11,9 @@ use crate::audit::gap::{Gap, Gaps, Missing};
 use crate::audit::value::Value;
 
 const MAX_ROWS: usize = 50_000;
-const DAY: u64 = 86_400 * 1_000_000_000;
+const DAY_NANOS: u64 = 86_400 * 1_000_000_000;
 /// A placeholder for the id of a removed secret, for legacy lines without ids.
-const EARLIER_SECRET: &str = "gone";
+const REMOVED_SECRET_ID: &str = "gone";
 
 const TOO_MANY: Gap = Gap::new(
     Gap::ALWAYS,
@@ -24,13 +24,13 @@ const REMOVED_BEFORE_REPORT: &str =
     "has a read of a secret that was removed before the report came, so its inputs are unknown";
 
 /// A node reports only the first read of each day, so queries for reads start at midnight UTC.
-pub fn start_of_day(at: u64) -> u64 {
-    at / DAY * DAY
+pub fn start_of_day(unix_nanos: u64) -> u64 {
+    unix_nanos / DAY_NANOS * DAY_NANOS
 }
 
 /// A lost report also hides the later reads of its day.
-pub fn end_of_day(at: u64) -> u64 {
-    start_of_day(at).saturating_add(DAY - 1)
+pub fn end_of_day(unix_nanos: u64) -> u64 {
+    start_of_day(unix_nanos).saturating_add(DAY_NANOS - 1)
 }
 
 /// The reads of one version by one program on one node, on all days.
@@ -71,8 +71,8 @@ impl SecretNames {
     }
 
     fn id_at(&self, name: &str, at: u64) -> &str {
-        let known = self.0.get(name).filter(|(_, created_at)| *created_at <= at);
-        known.map_or(EARLIER_SECRET, |(id, _)| id)
+        let current = self.0.get(name).filter(|(_, created_at)| *created_at <= at);
+        current.map_or(REMOVED_SECRET_ID, |(id, _)| id)
     }
 
     fn is_reused(&self, read_version: &Value) -> bool {

@@ -145,8 +145,8 @@ impl ChangeList {
                     self.add(None, ChangeKind::RolledBack { version: version.get() });
                 }
             }
-            (Command::ClaimTask { .. }, Outcome::Claimed { rejected: Some(why) }) => {
-                self.add(None, text(format!("rejected: {why}")));
+            (Command::ClaimTask { .. }, Outcome::Claimed { rejected: Some(reason) }) => {
+                self.add(None, text(format!("rejected: {reason}")));
             }
             _ => {}
         }

@@ -41,13 +41,13 @@ impl<'a> Footprint<'a> {
                 Self::for_secrets(&Vec::from_iter(changed.map(|item| item.id)), results)
             }
             Command::EndTrial { id, has_passed: true, .. } => {
-                let mut all = BTreeSet::new();
+                let mut promoted = BTreeSet::new();
                 for secret in state.canary_group(*id) {
-                    all.extend(
+                    promoted.extend(
                         state.templates_of(secret).map(|template| template.secret).chain([secret]),
                     );
                 }
-                Self::for_secrets(&Vec::from_iter(all), &[])
+                Self::for_secrets(&Vec::from_iter(promoted), &[])
             }
             Command::WriteTemplate(new) => Self::for_secrets(&[new.result.id], &[]),
             Command::BeginTrial { tasks, .. } => {
@@ -177,14 +177,14 @@ impl Deliveries {
         }
         let mut grants = Vec::new();
         for (id, before) in std::mem::take(&mut self.services) {
-            let now = ServiceValues::new(state, id).unwrap_or_default();
+            let after = ServiceValues::new(state, id).unwrap_or_default();
             let before =
-                before.unwrap_or(ServiceValues { name: now.name, values: BTreeSet::new() });
-            if before.values != now.values {
+                before.unwrap_or(ServiceValues { name: after.name, values: BTreeSet::new() });
+            if before.values != after.values {
                 grants.push(GrantChange {
                     service: before.name,
-                    came: now.values.difference(&before.values).cloned().collect(),
-                    went: before.values.difference(&now.values).cloned().collect(),
+                    came: after.values.difference(&before.values).cloned().collect(),
+                    went: before.values.difference(&after.values).cloned().collect(),
                 });
             }
         }

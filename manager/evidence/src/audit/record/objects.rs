@@ -128,11 +128,11 @@ pub(super) fn objects(state: &State, command: &Command) -> Vec<Object> {
             [secret(id)].into_iter().chain(rendered_results(state, &changed, results)).collect()
         }
         Command::EndTrial { id, .. } => {
-            let all = state.canary_group(*id);
-            if all.is_empty() {
+            let group = state.canary_group(*id);
+            if group.is_empty() {
                 return vec![secret(id)];
             }
-            let canaries = state.canary_versions().filter(|(secret, _)| all.contains(&secret.id));
+            let canaries = state.canary_versions().filter(|(secret, _)| group.contains(&secret.id));
             canaries
                 .map(|(secret, canary_version)| version(state, secret.id, canary_version.version))
                 .collect()
@@ -297,8 +297,8 @@ fn source_step(state: &State, id: SecretId, step: &SourceStep) -> Vec<Object> {
     };
     let numbered = |version: &Version| Object::Version(Value::new(secret.clone(), version.get()));
     let credential = |version| {
-        let known = rotation.and_then(|rotation| rotation.credentials.get(version));
-        Object::Setting(known.map(|known| known.id.clone()).unwrap_or_default())
+        let stored = rotation.and_then(|rotation| rotation.credentials.get(version));
+        Object::Setting(stored.map(|stored| stored.id.clone()).unwrap_or_default())
     };
     match step {
         SourceStep::Begin { name } => vec![Object::Secret(SecretRef::named(id, name))],
@@ -328,11 +328,11 @@ fn new_operator(new: &Operator) -> Vec<Object> {
     [operator(new.id, Some(new))].into_iter().chain(texts.map(Object::Text)).collect()
 }
 
-fn operator(id: NodeId, known: Option<&Operator>) -> Object {
+fn operator(id: NodeId, stored: Option<&Operator>) -> Object {
     Object::Operator {
         id: id.to_string(),
-        name: known.map(|known| known.name.to_string()),
-        rights: known.map(operator_rights),
+        name: stored.map(|stored| stored.name.to_string()),
+        rights: stored.map(operator_rights),
     }
 }
 

@@ -47,13 +47,13 @@ impl OperatorHistory {
     /// Describes how many secrets the operator's role and scope could reach.
     fn describe_reach(&self, state: &State, viewer: &Scope) -> Option<String> {
         let name = &self.name;
-        let mut all: Vec<Rights> = self.rights.values().cloned().collect();
-        all.extend(state.find_operator(name).map(operator_rights));
-        if all.is_empty() {
+        let mut held_rights: Vec<Rights> = self.rights.values().cloned().collect();
+        held_rights.extend(state.find_operator(name).map(operator_rights));
+        if held_rights.is_empty() {
             parse_uid(name)?;
             return Some(format!("{name} is a user on a manager, and so could reach every secret"));
         }
-        let parsed: Vec<(Role, Scope)> = all.iter().filter_map(Rights::parse).collect();
+        let parsed: Vec<(Role, Scope)> = held_rights.iter().filter_map(Rights::parse).collect();
         let visible: Vec<&Secret> = state.scoped_to(viewer).secrets().collect();
         let reached = visible.iter().filter(|secret| {
             parsed.iter().any(|(role, scope)| access_path(state, *role, scope, secret.id).is_some())
@@ -63,7 +63,7 @@ impl OperatorHistory {
         if viewer.is_limited() {
             return Some(format!("the role and scope of {name} could reach {share} in your scope"));
         }
-        let rights: BTreeSet<String> = all.iter().map(Rights::describe).collect();
+        let rights: BTreeSet<String> = held_rights.iter().map(Rights::describe).collect();
         Some(format!("as {}, {name} could reach {share}", Vec::from_iter(rights).join(" and as ")))
     }
 }
