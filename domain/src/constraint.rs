@@ -1,6 +1,6 @@
 //! Placement constraints say which nodes may run a service.
 //!
-//! A node gets only the secrets of services that it may run. So a stolen node reveals fewer secrets
+//! A node gets only the secrets of services that it may run, so a stolen node reveals fewer secrets
 //! if the services have constraints.
 
 use std::fmt;

@@ -3,7 +3,7 @@
 //! The error output of a program that handles values may contain one: `sops` quotes the line that
 //! it cannot decrypt, and Redis repeats the arguments of an unknown command.
 //!
-//! Invariant: a [`Diagnosis`] is a constant of this file, so it is safe in every log and forevery
+//! Invariant: a [`Diagnosis`] is a constant of this file, so it is safe in every log and for every
 //! role.
 
 use std::fmt;

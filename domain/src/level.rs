@@ -14,6 +14,7 @@ pub const NEWEST_LEVEL: u32 = 3;
 /// The first release that supports each level, starting at level 1.
 const RELEASES: [&str; NEWEST_LEVEL as usize] = ["0.2", "0.3", "0.4"];
 
+/// Returns the first release that supports a level, for messages.
 pub fn first_release(level: u32) -> &'static str {
     let index = usize::try_from(level).unwrap_or(usize::MAX).saturating_sub(1);
     RELEASES.get(index).copied().unwrap_or("this one")

@@ -1,6 +1,6 @@
 //! The path of a grant's file below `/run/secrets`.
 //!
-//! Paths are normalised before they are compared. So `a//b`, `./a/b` and `/run/secrets/a/b` are the
+//! Paths are normalised before they are compared, so `a//b`, `./a/b` and `/run/secrets/a/b` are the
 //! same target.
 
 use std::fmt;

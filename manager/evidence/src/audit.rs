@@ -1,6 +1,6 @@
 //! The audit log as typed events, and the queries over them.
 //!
-//! A [`EventDraft`] builds the [`Event`] for a command, and [`Event::lines`] encodes it. A [`Decoder`]
+//! An [`EventDraft`] builds the [`Event`] for a command, and [`Event::lines`] encodes it. A [`Decoder`]
 //! parses the lines of every release. A [`Query`] redacts what the viewer may not see before it
 //! filters and renders events. The manager owns the files and exposes them as a [`Log`].
 

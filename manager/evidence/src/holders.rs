@@ -1,4 +1,6 @@
 //! The rules for who may have which version.
+//!
+//! A *carrier* of a secret is the secret itself, or one that a template renders from it.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -137,8 +139,8 @@ fn task_findings(reads: &TaskReads, carrier: Carrier<'_>, pattern: ReadPattern) 
     findings
 }
 
-/// A node may report tasks that the state does not have yet, because they started while it was
-/// offline.
+/// Returns the holders in tasks that only the reports mention. A node may report tasks that the
+/// state does not have yet, because they started while it was offline.
 fn unclaimed_task_holders(
     state: &State,
     reports: &Reports,

@@ -48,8 +48,8 @@ fn active_versions(state: &State, id: SecretId) -> BTreeSet<Version> {
     versions
 }
 
-/// Checks exposed versions, none of which is [active](is_given_out). `have_same_value` compares two
-/// stored versions.
+/// Checks exposed versions, none of which is [active](is_any_version_active). `have_same_value`
+/// compares two stored versions.
 pub fn still_in_use(
     state: &State,
     secret: &Secret,

@@ -4,6 +4,9 @@
 //! says which reasons block which command. [`nodes_to_poll`] says which nodes to ask first. [`audit`] answers
 //! the same question for the past. [`rollout`] answers "is this service healthy?".
 //!
+//! A template renders a secret, its *result*, from other secrets, its *inputs*. A *carrier* of a
+//! secret is any secret that may contain it: the secret itself, or a result rendered from it.
+//!
 //! Invariant: a missing report never removes a holder. This crate does no I/O.
 
 pub mod audit;

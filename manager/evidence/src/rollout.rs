@@ -162,7 +162,7 @@ impl<'a> Inputs<'a> {
         }
     }
 
-    /// A start that takes too long has failed.
+    /// Returns a replica's health, counting a start that takes too long as unhealthy.
     fn health(self, replica: &Replica) -> Health {
         let is_late = elapsed(replica.health_since, replica.observed_at) > PROGRESS_TIMEOUT;
         if replica.health == Health::Starting && is_late {

@@ -1,4 +1,6 @@
 //! The ways in which a secret may have reached a node, derived from the state alone.
+//!
+//! A *carrier* of a secret is the secret itself, or one that a template renders from it.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::rc::Rc;

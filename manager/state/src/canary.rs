@@ -1,5 +1,7 @@
 //! A canary version is stored but not current. Only a few tasks, the *canaries*, see it.
 //!
+//! A *result* is a secret that a template renders from other secrets, its *inputs*.
+//!
 //! Invariants: the canary versions of one command form a group, together with the results that they
 //! change. Any other change to one of their values or templates cancels the whole group. Only an
 //! operator's verdict makes them current.
@@ -15,7 +17,8 @@ use crate::{
     Task, TaskAdmission, changed_results,
 };
 
-/// Every secret in a group stores its own copy of the list of canaries.
+/// The most canary tasks in a group. Every secret in a group stores its own copy of the list of
+/// canaries.
 const MAX_CANARIES: usize = 256;
 
 /// A secret's canary version.
@@ -104,6 +107,7 @@ impl State {
         tasks
     }
 
+    /// Checks that each of `tasks` can be a canary for `secrets`, and returns their records.
     fn resolve_canaries(
         &self,
         secrets: &BTreeSet<SecretId>,
@@ -290,6 +294,8 @@ impl State {
         }
     }
 
+    /// Ends one secret's canary and applies `update_version` to its stored version. Returns the
+    /// secret, or `None` if it had no canary version.
     fn clear_canary_version(
         &mut self,
         id: SecretId,

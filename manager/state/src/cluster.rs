@@ -133,7 +133,7 @@ pub struct Cluster {
     /// The previous root CAs that are still trusted, oldest first.
     pub former_cas: Vec<FormerCa>,
     /// Root CAs that are no longer trusted. A caller with a certificate of such a CA is refused and
-    /// told the reason. The caller must be able to verify the manager that refuses it. So managers
+    /// told the reason. The caller must be able to verify the manager that refuses it, so managers
     /// still send the cross certificates of these CAs.
     pub forgotten_cas: Vec<FormerCa>,
     /// How many root CAs the cluster had before the current one.

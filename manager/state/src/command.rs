@@ -1,5 +1,5 @@
 //! The commands that change the replicated state. A command contains all data that it needs, for
-//! example times, ids and encrypted values. So all managers compute the same result.
+//! example times, ids and encrypted values, so all managers compute the same result.
 
 use std::collections::BTreeSet;
 

@@ -65,7 +65,7 @@ impl State {
                 _ => refuse("a machine that joins may only ask to join"),
             },
             // A local caller is an administrator of the forwarding manager's machine. Such a caller
-            // could also use the manager's keys and send commands in the manager's name. So every
+            // could also use the manager's keys and send commands in the manager's name, so every
             // command is allowed that a local caller can request at all.
             Actor::Local { .. } => {
                 // A local caller has no certificate to renew.

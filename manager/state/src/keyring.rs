@@ -12,7 +12,7 @@ use crate::{
     Outcome, Rejection, RowKey, SealedKey, SealedValue, State, TokenRecord, apply::CommandEffects,
 };
 
-/// A new value key with new join tokens. The tokens are computed from the new value key. So a
+/// A new value key with new join tokens. The tokens are computed from the new value key, so a
 /// manager that knows only the old key cannot compute them.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct NewKey {

@@ -1,7 +1,7 @@
 //! The cluster level, which gates the formats and rules that not every release supports.
 //!
 //! Managers are upgraded one at a time, and each applies every command. An older manager would drop
-//! unknown fields and apply its own rules to known commands. So every new field, command and rule
+//! unknown fields and apply its own rules to known commands, so every new field, command and rule
 //! belongs to a level and is used only from that level on. An operator raises the level once no
 //! manager needs the older release.
 //!

@@ -1,9 +1,9 @@
 //! The replicated state of the cluster, and the rules by which commands change it.
 //!
 //! This crate has no clock, no random numbers, no files and no types of Raft. Times, ids and
-//! encrypted ("sealed") values come with each command. So every manager computes the same state
+//! encrypted ("sealed") values come with each command, so every manager computes the same state
 //! from the same Raft log. Invariant: the state contains secret values and keys only in encrypted
-//! form. So `Debug` output, log files, snapshots and the copies on other managers never contain
+//! form, so `Debug` output, log files, snapshots and the copies on other managers never contain
 //! them in plaintext.
 //!
 //! Start to read at [`State::apply`], which executes every command. [`State::assignment`] decides

@@ -194,8 +194,9 @@ impl State {
         Ok(CommandEffects { nodes: self.all_node_ids(), ..effects })
     }
 
-    /// Every node must be notified when a manager joins, leaves or changes its address. Otherwise,
-    /// a node could end up knowing only managers that no longer exist.
+    /// Returns the ids of all nodes. Every node must be notified when a manager joins, leaves or
+    /// changes its address. Otherwise, a node could end up knowing only managers that no longer
+    /// exist.
     pub(crate) fn all_node_ids(&self) -> BTreeSet<NodeId> {
         self.nodes.keys().copied().collect()
     }
@@ -248,7 +249,7 @@ impl State {
         reached: &BTreeSet<u64>,
     ) -> Result<(), Rejection> {
         self.check_other_voter_exists(id)?;
-        // Raft may not have carried out an earlier removal or demotion yet. So count only those
+        // Raft may not have carried out an earlier removal or demotion yet, so count only those
         // voters of Raft that should still vote.
         let mut left: BTreeSet<u64> = voting.intersection(&self.voters()).copied().collect();
         if !left.remove(&id) {
@@ -288,13 +289,13 @@ impl State {
                 wanted.intersection(&raft.learners).filter(|id| raft.caught_up.contains(id)),
             );
         }
-        // Raft needs at least one voter. So the last voter keeps its vote until another member can
+        // Raft needs at least one voter, so the last voter keeps its vote until another member can
         // vote.
         if !voters.is_empty() && (voters != raft.voters || raft.joint) {
             return Some(MembershipStep::SetVoters(voters));
         }
 
-        // A learner that is removed from Raft gets no more log entries. So the learner must first
+        // A learner that is removed from Raft gets no more log entries, so the learner must first
         // receive the last membership change. From this change, the learner knows that it has no
         // vote. Do not wait for a learner that is far behind.
         let informed = raft.learners.difference(&raft.uninformed);

@@ -1,6 +1,7 @@
-//! Nodes are the machines that run tasks. Only operators can change a node's labels. The
-//! constraints of services choose nodes by label. So a node that could change its own labels could
-//! give itself access to secrets.
+//! Nodes are the machines that run tasks.
+//!
+//! Only operators can change a node's labels. Constraints choose nodes by label, so a node that
+//! could change its own labels could give itself access to secrets.
 
 use std::collections::BTreeSet;
 
@@ -71,9 +72,10 @@ impl Node {
         not_before < self.certified_since
     }
 
-    /// Whether the certificate valid from `not_before` may be renewed. A certificate newer than the
-    /// recorded one may belong to a clone, so it must open a stream first. An expired certificate
-    /// cannot do that, but a running node would have replaced it by now.
+    /// Whether the certificate valid from `not_before` may be renewed. Normally only the recorded
+    /// one may, if there is one. A newer one may belong to a clone, so it must first open a stream,
+    /// which records it. An expired one cannot open a stream and is exempt: if the original node
+    /// still ran, it would have moved on to a later certificate by now.
     pub fn may_renew(&self, not_before: u64, is_expired: bool) -> bool {
         let is_unrecorded = self.certified_since == 0;
         let is_current = self.certified_since == not_before;
@@ -99,6 +101,7 @@ impl NodeChange {
 }
 
 impl State {
+    /// Adds a joining node. In Kubernetes, this removes the previous node of the same name.
     pub(crate) fn add_or_replace_node(
         &mut self,
         ApplyContext { at, index }: ApplyContext,
@@ -199,6 +202,7 @@ impl State {
         Ok(CommandEffects::rows([RowKey::Node(id)], Outcome::Node(id)))
     }
 
+    /// Removes a node and remembers its host name, so that a rejoin can be reported.
     pub(crate) fn force_remove_node(
         &mut self,
         at: Timestamp,

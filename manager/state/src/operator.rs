@@ -147,7 +147,7 @@ impl State {
     ) -> Result<CommandEffects, Rejection> {
         let operator = self.operators.get_mut(&id).ok_or_else(|| not_found(id))?;
         operator.not_after = operator.not_after.max(not_after);
-        // The new certificate may get lost on its way to the operator. So the previous root CAs
+        // The new certificate may get lost on its way to the operator, so the previous root CAs
         // stay trusted until the operator uses a certificate of the current root CA.
         if self.cluster().is_some_and(|cluster| cluster.ca_number == presented_ca) {
             Ok(self.release_former_cas(id))

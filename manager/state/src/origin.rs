@@ -130,7 +130,7 @@ impl std::fmt::Display for StoreItem {
 }
 
 impl Secret {
-    /// Only a sync may write a secret that has an origin.
+    /// Refuses a secret that comes from an external store, because only a sync may write it.
     pub(crate) fn check_no_origin(&self) -> Result<(), Rejection> {
         let Some(origin) = &self.origin else { return Ok(()) };
         Err(Rejection::HasOrigin { name: self.name.to_string(), origin: origin.item.to_string() })

@@ -319,7 +319,7 @@ impl PermissionCheck<'_> {
     }
 
     /// Checks that a secret is in the operator's scope. If it is not, the error is the same as for
-    /// a missing secret. So the operator cannot find out whether the secret exists.
+    /// a missing secret, so the operator cannot find out whether the secret exists.
     fn secret(&self, id: SecretId) -> Result<(), Rejection> {
         let in_scope = self.state.scoped_to(&self.operator.scope).secret(id).is_some();
         if in_scope || !self.operator.scope.is_limited() {
@@ -329,8 +329,9 @@ impl PermissionCheck<'_> {
         }
     }
 
-    /// The new inputs must be in scope, because the author could grant the result. So must the
-    /// previous inputs, because the result's readers lose them.
+    /// Checks that the operator may write a template. The new inputs must be in scope, because the
+    /// author could grant the result, so must the previous inputs, because the result's readers
+    /// lose them.
     fn template(&self, new: &crate::NewTemplate) -> Result<(), Rejection> {
         let name = &new.name;
         let is_field = new.field.is_some() && new.inputs.len() == 1 && new.expected == 0;

@@ -55,7 +55,7 @@ impl State {
     pub(crate) fn forget_former_cas(&mut self) -> Result<CommandEffects, Rejection> {
         // A caller with a certificate of a forgotten root CA is told that it no longer belongs to
         // the cluster. But a node that was only slow to renew its certificate still belongs to the
-        // cluster. So if there is such a node, do not remember the forgotten root CAs.
+        // cluster, so if there is such a node, do not remember the forgotten root CAs.
         let has_outdated_node = self.nodes.values().any(|node| node.former_certificate);
         let cluster = self.cluster_mut()?;
         let forgotten = std::mem::take(&mut cluster.former_cas);

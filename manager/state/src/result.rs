@@ -1,5 +1,7 @@
 //! How a template's result is updated when its inputs change.
 //!
+//! A *result* is a secret that a template renders from other secrets, its *inputs*.
+//!
 //! Invariant: a result with unchanged bytes keeps its current version, so nodes notify nobody. It
 //! still consumes a version number, so that commands rendered from older inputs are refused.
 

@@ -59,7 +59,8 @@ impl Service {
         self.spec.grants.iter().chain(self.retained_grants())
     }
 
-    /// Call this just before the spec's grants become `next`. `live` yields the running tasks.
+    /// Updates the grants that running tasks keep. Call this just before the spec's grants become
+    /// `next`. `live` yields the running tasks.
     pub(crate) fn update_retained_grants(
         &mut self,
         next: &[Grant],
@@ -105,7 +106,7 @@ impl RetainedGrants {
 }
 
 impl State {
-    /// Call this when a task has ended or is removed.
+    /// Releases the grants that a task has retained. Call this when a task has ended or is removed.
     pub(crate) fn release_grants(
         &mut self,
         id: ServiceId,

@@ -134,7 +134,8 @@ impl State {
         })
     }
 
-    /// Call this before a command is applied, and [`Self::track_revocations`] after it.
+    /// Captures the access that a command may revoke. Call this before a command is applied, and
+    /// [`Self::track_revocations`] after it.
     pub(crate) fn affected_entitlements(&self, command: &Command) -> Entitlements {
         if self.level < min_level::REVOCATIONS {
             return Entitlements::default();
@@ -231,7 +232,7 @@ impl State {
         Ok(effects)
     }
 
-    /// Call this just before the cluster level becomes 3.
+    /// Seeds the nodes' records with estimates. Call this just before the cluster level becomes 3.
     pub(crate) fn begin_tracking_revocations(&mut self, effects: &mut CommandEffects) {
         let estimated: Vec<_> =
             self.services.values().flat_map(|service| self.estimate_revocations(service)).collect();
@@ -394,7 +395,8 @@ impl State {
         self.live_tasks(node).filter(|task| task.service == service).map(|task| task.id).collect()
     }
 
-    /// If a secret has several grants, the strictest `reads=` wins.
+    /// Returns one record for each secret of these grants. If a secret has several grants, the
+    /// strictest `reads=` wins.
     fn revoked_secrets<'a>(&self, grants: impl Iterator<Item = &'a Grant>) -> Vec<RevokedSecret> {
         let mut patterns: BTreeMap<SecretId, ReadPattern> = BTreeMap::new();
         for grant in grants {

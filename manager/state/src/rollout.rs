@@ -226,7 +226,8 @@ impl State {
             && self.nodes.get(&node).is_some_and(|node| node.level >= min_level::ROLLOUTS)
     }
 
-    /// A stale update is dropped, and the leader then assesses the rollout again.
+    /// Stores the progress that the leader has assessed. A stale update is dropped, and the leader
+    /// then assesses the rollout again.
     pub(crate) fn update_rollouts(
         &mut self,
         updates: &[RolloutUpdate],

@@ -28,7 +28,7 @@ pub enum RowKey {
 pub enum Row {
     Cluster(Box<Cluster>),
     Member(Member),
-    /// A secret without its versions. The versions have their own rows. So a rotation writes only
+    /// A secret without its versions. The versions have their own rows, so a rotation writes only
     /// the new value, not all values of the secret.
     Secret(Secret),
     Version(SecretId, Version, SecretVersion),

@@ -413,7 +413,8 @@ impl State {
         self.make_current(context, vec![(id, version)], results)
     }
 
-    /// Idempotent: a target that is already current changes nothing.
+    /// Makes the target versions current. Idempotent: a target that is already current changes
+    /// nothing.
     pub(crate) fn rollback_secrets(
         &mut self,
         context: ApplyContext,

@@ -273,7 +273,8 @@ impl State {
         Ok(CommandEffects { nodes, ..CommandEffects::rows(rows, Outcome::Service(id)) })
     }
 
-    /// An unchanged grant keeps its id, so that its file keeps its inode.
+    /// Turns requests into grants. An unchanged grant keeps its id, so that its file keeps its
+    /// inode.
     fn assign_grant_ids(
         &mut self,
         requests: &[GrantRequest],
@@ -331,7 +332,7 @@ impl State {
 
     fn check_target_conflicts(&self, requests: &[GrantRequest]) -> Result<(), Rejection> {
         // Sort the targets by path components. If any two targets conflict, then two neighbours in
-        // this order conflict too. So only neighbours have to be compared.
+        // this order conflict too, so only neighbours have to be compared.
         let mut sorted: Vec<&GrantRequest> = requests.iter().collect();
         sorted.sort_by(|a, b| a.target.components().cmp(b.target.components()));
         for pair in sorted.windows(2) {

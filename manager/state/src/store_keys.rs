@@ -270,7 +270,7 @@ impl State {
         let stores = keys.and_then(|keys| keys.shred).and_then(|shred| shred.stores);
         let shred = stores.filter(|(number, _)| current.number < *number).map(|(_, index)| index);
         // While a manager votes, it gets copies of the cluster's keys through the Raft log. After a
-        // demotion, these log entries are still on its disk. So the demoted manager has to delete
+        // demotion, these log entries are still on its disk, so the demoted manager has to delete
         // them.
         let is_voter = self.members.get(&member).is_some_and(|member| member.voter);
         let demotion_index =
@@ -295,7 +295,7 @@ impl State {
         let cluster = self.cluster.as_ref()?;
         let shred = cluster.store_keys.shred?;
         let Some((number, _)) = shred.stores else {
-            // A value key stays in the keyring as long as a value is encrypted with it. So if all
+            // A value key stays in the keyring as long as a value is encrypted with it, so if all
             // old keys are gone, no value is encrypted with an old key.
             let clean = cluster.keyring.keys().all(|epoch| *epoch >= shred.epoch);
             return Some(if clean { ShredProgress::Ready } else { ShredProgress::Values });

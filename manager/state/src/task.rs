@@ -157,7 +157,7 @@ impl State {
         //
         // `seen` is the newest revision that the node knew when it made the list. The later tasks
         // were claimed at a higher log index than the index of `seen`. If `seen` is of another
-        // incarnation, its index cannot be compared with the index of a claim. So no task ends
+        // incarnation, its index cannot be compared with the index of a claim, so no task ends
         // here. The node reports later which tasks have ended.
         let listed_at = match seen {
             Some(seen) if seen.incarnation == self.revision().incarnation => seen.index,

@@ -190,7 +190,8 @@ impl State {
         Ok(effects)
     }
 
-    /// `pending_bytes` is the number of bytes that other commands store first.
+    /// Checks that a template may be written. `pending_bytes` is the number of bytes that other
+    /// commands store first.
     pub(crate) fn check_template(
         &self,
         new: &NewTemplate,
@@ -289,6 +290,7 @@ impl State {
         self.check_result_sizes(&results)
     }
 
+    /// Checks the size limit for this command's results, and for all results of each input.
     /// `results` must be sorted by id.
     fn check_result_sizes(&self, results: &[&RotateItem]) -> Result<(), Rejection> {
         if results.iter().map(|result| result.value.size()).sum::<u64>() > MAX_RESULTS_BYTES {

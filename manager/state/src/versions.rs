@@ -1,6 +1,6 @@
 //! The stored versions of one secret, sorted by number. Invariant: each version number occurs once.
 //!
-//! A cluster may have 100,000 secrets, most of them with one version. So the versions are in a list
+//! A cluster may have 100,000 secrets, most of them with one version, so the versions are in a list
 //! without spare capacity. This list needs a tenth of the memory of a map.
 
 use keyhole_domain::Version;

@@ -43,6 +43,7 @@ pub struct Read {
     pub version: u64,
     pub program: String,
     pub outcome: String,
+    /// If `program` stands for several programs, the running total of their opens. Otherwise 0.
     #[serde(default, skip_serializing_if = "is_zero")]
     pub count: u64,
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
@@ -330,7 +331,8 @@ fn gap_before(event: &Event) -> Option<Gap> {
     Some(Gap::new(event.at, missing, reason))
 }
 
-/// JSON escapes quotes inside strings, so only the `action` field itself can match.
+/// Whether a line has a `task.*` action, judged without parsing it. JSON escapes quotes inside
+/// strings, so only the `action` field itself can match.
 fn is_task_event(line: &[u8]) -> bool {
     /// In a node's command, `action` lies within this prefix.
     const HEAD_BYTES: usize = 200;

@@ -57,7 +57,8 @@ pub(super) fn recover_facts(event: &mut Event, fields: TextFields) {
     }
 }
 
-/// Legacy lines do not mark fields, but a field's name starts with the name of its only input.
+/// Returns the name of the secret of which `name` is a field. Legacy lines do not mark fields, but
+/// a field's name starts with the name of its only input.
 pub(super) fn source_of_field(name: &str, inputs: &[Value]) -> Option<String> {
     let [input] = inputs else { return None };
     is_named_after(name, &input.secret).then(|| input.secret.clone())
@@ -213,8 +214,8 @@ fn routes(event: &Event) -> Vec<Route> {
     }
 }
 
-/// A canary version counts as pinned, so a `secret.*` command that removes a pin must have ended a
-/// canary.
+/// Adds a change for each canary that the event ended implicitly. A canary version counts as
+/// pinned, so a `secret.*` command that removes a pin must have ended a canary.
 fn add_ended_canaries(event: &mut Event) {
     if !event.action.starts_with("secret.") || event.action.starts_with("secret.trial-") {
         return;

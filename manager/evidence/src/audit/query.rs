@@ -111,7 +111,8 @@ impl QueryFilter {
         at >= self.since && self.until.is_none_or(|until| at <= until)
     }
 
-    /// Legacy lines have no ids, so they match by name alone.
+    /// Whether the filter admits this secret. Legacy lines have no ids, so they match by name
+    /// alone.
     fn matches_secret(&self, name: &str, id: &str) -> bool {
         self.secret.as_ref().is_none_or(|wanted| wanted == name || wanted == id)
             && self.secret_id.as_ref().is_none_or(|wanted| wanted == id || id.is_empty())

@@ -78,7 +78,7 @@ impl EventDraft {
         })
     }
 
-    /// Call this with the state that has applied or refused the command.
+    /// Completes the event. Call this with the state that has applied or refused the command.
     pub fn finish(
         mut self,
         state: &State,

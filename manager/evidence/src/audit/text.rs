@@ -1,8 +1,8 @@
 //! Renders events as text.
 //!
-//! The texts of objects and changes are also the released fields `objects` and `details` of a line.
-//! After a restart, a manager recognises the lines of 0.3 by writing them again, so these texts
-//! cannot be reworded.
+//! Do not reword the texts of objects and changes: they are stored in the `objects` and `details`
+//! fields of audit lines. After a restart, a manager checks whether an event is already logged by
+//! encoding it again and comparing the bytes, and release 0.3 may have written the stored line.
 
 use std::fmt::{self, Display, Formatter};
 

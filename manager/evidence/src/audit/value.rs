@@ -14,7 +14,7 @@ pub struct SecretRef {
     pub field_of: Option<String>,
 }
 
-/// One version of a secret.
+/// A reference to one version of a secret. The audit log never holds a secret's bytes.
 #[derive(Debug, Clone, Default, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 pub struct Value {
     /// The secret's name.

@@ -61,8 +61,8 @@ impl<'a> Inputs<'a> {
         faults
     }
 
-    /// `None` for a replica that started much later, because its faults say nothing about the
-    /// change.
+    /// Returns the newest change that a replica has received. `None` for a replica that started
+    /// much later, because its faults say nothing about the change.
     fn last_received_change(
         self,
         receipt: Receipt,
@@ -157,7 +157,8 @@ impl<'a> Inputs<'a> {
         Some(Fault { change, finding, exit: None, started_at, at: health_since })
     }
 
-    /// A change is not to blame for a crash loop that began before it.
+    /// Whether the replica was free of crash loops before the fault's change. A change is not to
+    /// blame for a crash loop that began before it.
     fn was_healthy_before(self, fault: &Fault<'_>) -> bool {
         let earlier_crashes = self.observed.exits.iter().filter(|exit| {
             exit.status.is_error()
@@ -223,7 +224,8 @@ impl<'a> Inputs<'a> {
         self.occupants(failure.lost.iter().map(|lost| (lost, failure.since)))
     }
 
-    /// Recovery needs evidence: a replica that stays healthy, or a job that has succeeded since.
+    /// Whether a failure is over. Recovery needs evidence: a replica that stays healthy, or a job
+    /// that has succeeded since.
     fn has_recovered(self, failure: &ServiceFailure) -> bool {
         let observed = self.observed;
         let is_steady = |replica: &Replica| {

@@ -15,6 +15,7 @@ use super::{
 const MAX_BATCH: usize = 1024;
 
 impl<'a> Inputs<'a> {
+    /// Updates the batch, pauses the rollout or begins further restarts, and returns its phase.
     pub(super) fn advance(self, faults: &[Fault<'_>], progress: &mut RolloutProgress) -> Phase {
         self.restart_crashed(faults, progress);
         let mut obstacles = self.update_batch(progress);
@@ -117,7 +118,8 @@ impl<'a> Inputs<'a> {
         self.observed.failed_restarts.iter().find(|order| order.task == *task && order.run == *run)
     }
 
-    /// A restart that a node may be executing cannot be cancelled, but a refused one can.
+    /// Whether a restart can leave the batch. A restart that a node may be executing cannot be
+    /// cancelled, but a refused one can.
     fn is_obsolete(self, restart: &Restart, occupant: Occupant<'_>) -> bool {
         match occupant {
             Occupant::Original(replica) => !replica.is_outdated && restart.refusal.is_some(),
@@ -149,9 +151,10 @@ impl<'a> Inputs<'a> {
             })
     }
 
+    /// Adapts a restart to the latest change, and returns what it is waiting for.
     fn update_restart(self, restart: &mut Restart, occupant: Occupant<'_>) -> Option<Finding> {
         let change = self.rollout.change.revision.index;
-        // Only a new change restarts a successor. So one that stays outdated cannot cause a loop.
+        // Only a new change restarts a successor, so one that stays outdated cannot cause a loop.
         if restart.change != change
             && self.observed.unresponsive.is_empty()
             && self.has_answered(restart.replica.node)
@@ -285,7 +288,8 @@ impl<'a> Inputs<'a> {
         })
     }
 
-    /// `all_healthy` means that no replica is missing or unproven.
+    /// Adds the next outdated replicas to the batch, unhealthy ones first. `all_healthy` means that
+    /// no replica is missing or unproven.
     fn begin_restarts(self, all_healthy: bool, progress: &mut RolloutProgress) {
         // A container with several volumes is several tasks, and restarts once.
         let key = |replica: &'a Replica| (replica.id.node, &replica.id.name);

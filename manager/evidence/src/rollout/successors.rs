@@ -25,7 +25,8 @@ impl<'a> Occupant<'a> {
     }
 }
 
-/// A pod that is to be evicted stays the same while its containers restart.
+/// Whether `other` is still the run `original`, rather than a successor. A pod that is to be
+/// evicted stays the same while its containers restart.
 pub(super) fn is_same_run(original: &ReplicaRef, other: &ReplicaRef) -> bool {
     if original.platform == Platform::Pod {
         original.task == other.task

@@ -92,7 +92,8 @@ pub fn find_existing<'a>(
 }
 
 impl ExistingSecret {
-    /// `equals` says whether the value of the request equals a stored version.
+    /// Decides what to do with this secret. `equals` says whether the value of the request equals a
+    /// stored version.
     pub fn action<E>(&self, equals: impl Fn(Version) -> Result<bool, E>) -> Result<ApplyAction, E> {
         if equals(self.current)? {
             return Ok(ApplyAction::UpToDate);

@@ -29,7 +29,8 @@ pub struct TaskActivity {
 }
 
 impl Candidates {
-    /// `activity` returns `None` for a task whose node has not answered.
+    /// Returns the most active task. `activity` returns `None` for a task whose node has not
+    /// answered.
     pub fn best(
         &self,
         activity: impl Fn(TaskId, NodeId) -> Option<TaskActivity>,

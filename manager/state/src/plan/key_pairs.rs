@@ -1,4 +1,6 @@
 //! The parts of the check of certificates against private keys that need no values.
+//!
+//! A *result* is a secret that a template renders from other secrets, its *inputs*.
 
 use std::collections::{BTreeMap, BTreeSet};
 

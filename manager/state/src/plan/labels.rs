@@ -10,7 +10,8 @@ use super::PlanError;
 /// `7=2027-01-02T12:00:00Z 8=2027-04-01T12:00:00Z`.
 pub const EXPIRY_LABEL: &str = "keyhole.expires";
 
-/// Removing a label that does not exist is an error, because the key is probably misspelt.
+/// Returns the labels after the removals and additions. Removing a label that does not exist is an
+/// error, because the key is probably misspelt.
 pub fn edit_labels(
     before: &Labels,
     remove: &[String],

@@ -1,5 +1,7 @@
 //! Finds the templates that a command must render again, and the input versions to use.
 //!
+//! A *result* is a secret that a template renders from other secrets, its *inputs*.
+//!
 //! Invariant: a caller whose scope covers only an input learns neither the template's name nor the
 //! names of its other inputs.
 

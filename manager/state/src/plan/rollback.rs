@@ -19,7 +19,8 @@ pub struct RollbackPlan {
 }
 
 impl RollbackPlan {
-    /// A secret without a requested version goes back to its previous one.
+    /// Resolves the version that each secret goes back to. A secret without a requested version
+    /// goes back to its previous one.
     pub fn new(
         state: &State,
         requested: &[(SecretId, Option<Version>)],
@@ -43,7 +44,8 @@ impl RollbackPlan {
         Ok(Self { targets, items, has_explicit_version })
     }
 
-    /// `None` if the targets are already current and nothing must be proposed.
+    /// Returns the command to propose, or `None` if the targets are already current and nothing
+    /// must be proposed.
     pub fn command(
         &self,
         level: u32,

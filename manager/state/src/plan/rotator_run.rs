@@ -12,7 +12,8 @@ pub fn format_run(state: &State, run: Revision) -> String {
     format!("{era:012}-{:020}", run.index)
 }
 
-/// A run of another era gets incarnation 0, so it is older than every current run.
+/// Parses the output of [`format_run`]. A run of another era gets incarnation 0, so it is older
+/// than every current run.
 pub fn parse_run(state: &State, text: &str) -> Result<Revision, PlanError> {
     let (run_era, index): (u64, u64) = text
         .split_once('-')
@@ -22,8 +23,9 @@ pub fn parse_run(state: &State, text: &str) -> Result<Revision, PlanError> {
     Ok(Revision { incarnation, index })
 }
 
-/// A new cluster has incarnation 1, but the source may remember runs of an earlier cluster. So an id
-/// starts with the time of the cluster's creation, or with the later time of a restore.
+/// Returns the first part of a run's id: the Unix time, in seconds, of the cluster's creation or
+/// last restore. The incarnation is not enough, because it is 1 in every new cluster, and the
+/// source may remember runs of an earlier one.
 fn era(state: &State) -> u64 {
     let created = state.cluster().map_or(0, |cluster| cluster.created_at.0 / 1_000_000_000);
     created.max(state.revision().incarnation)

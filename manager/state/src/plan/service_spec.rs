@@ -218,7 +218,8 @@ fn matching_grants<'a>(
     matching.into_iter().map(|grant| grant.id).collect()
 }
 
-/// `missing` formats the error for removing an entry that does not exist.
+/// Returns the list after the removals and additions. `missing` formats the error for removing an
+/// entry that does not exist.
 fn edit_list<T: FromStr<Err: Display> + Clone + PartialEq>(
     before: &[T],
     removed: &[String],
@@ -250,7 +251,8 @@ fn append_unique<T: FromStr<Err: Display> + PartialEq>(
     Ok(list)
 }
 
-/// Nodes would ignore an invalid value, and no program would be notified.
+/// Validates the label of `--on-rotate`. Nodes would ignore an invalid value, and no program would
+/// be notified.
 pub fn check_on_rotate(labels: &BTreeMap<String, String>, level: u32) -> Result<(), PlanError> {
     match labels.get(OnRotate::LABEL).map(|text| text.parse::<OnRotate>()) {
         Some(Err(error)) => Err(PlanError::invalid(format!("label {}: {error}", OnRotate::LABEL))),

@@ -22,7 +22,8 @@ fn unmet(state: &State, name: &ServiceName, spec: &ServiceRequest) -> Option<Str
     ))
 }
 
-/// People write two constraints for two machines, but a node has to meet all of them.
+/// Warns of two constraints that exclude each other. People write two constraints for two machines,
+/// but a node has to meet all of them.
 fn contradictory(name: &ServiceName, spec: &ServiceRequest) -> Option<String> {
     let constraints = &spec.constraints;
     let (first, second) = constraints
@@ -34,7 +35,8 @@ fn contradictory(name: &ServiceName, spec: &ServiceRequest) -> Option<String> {
     ))
 }
 
-/// Below cluster level 1, host names in constraints are case-sensitive, which people do not expect.
+/// Warns of a host name that differs from a node's only in case. Below cluster level 1, host names
+/// in constraints are case-sensitive, which people do not expect.
 fn wrong_case(state: &State, name: &ServiceName, spec: &ServiceRequest) -> Option<String> {
     if state.level() >= min_level::CASELESS_HOSTNAMES {
         return None;

@@ -170,7 +170,8 @@ impl Collector<'_> {
         }
     }
 
-    /// If some managers use auto-unlock, the operator probably expects all of them to.
+    /// Lists the managers that lack auto-unlock. If some managers use auto-unlock, the operator
+    /// probably expects all of them to.
     fn check_manual_unlocks(&mut self, managers: &[ManagerFacts]) {
         if !managers.iter().any(|manager| manager.has_unlock_program == Some(true)) {
             return;
@@ -188,7 +189,8 @@ impl Collector<'_> {
         }
     }
 
-    /// Skips Kubernetes nodes, which rejoin automatically and without a join token.
+    /// Lists the nodes that joined under the name of a forcibly removed one. Skips Kubernetes
+    /// nodes, which rejoin automatically and without a join token.
     fn check_rejoined_nodes(&mut self, removals: &[ForcedRemoval]) {
         for node in self.visible.state.nodes().values().filter(|node| !node.is_in_kubernetes()) {
             let age = self.age_nanos(node.joined_at);

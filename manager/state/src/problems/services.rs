@@ -58,7 +58,8 @@ impl Collector<'_> {
         }
     }
 
-    /// A refusal counts only while the same start would be refused again.
+    /// Lists the tasks that could not start. A refusal counts only while the same start would be
+    /// refused again.
     pub(super) fn check_refused_starts(&mut self) {
         if self.visible.state.level() >= min_level::REFUSED_STARTS {
             self.check_rejected_tasks();

@@ -55,7 +55,8 @@ impl Collector<'_> {
         Some(Problem { at: facts.last_success, ..problem })
     }
 
-    /// The viewer may see templates that are outside the rotator's scope.
+    /// Returns the rotator's error, followed by the blocking templates. The viewer may see
+    /// templates that are outside the rotator's scope.
     fn describe_failure(&self, facts: &SectionFacts) -> String {
         let mut text = facts.problem.clone();
         for template in facts.templates.iter().filter_map(|id| self.visible.secret(*id)) {

@@ -1,4 +1,6 @@
 //! Begins rollouts for the services whose files a command has changed.
+//!
+//! A *carrier* is the secret in such a file. A template may have rendered it from the changed one.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -284,7 +286,8 @@ impl State {
         effects.rows.insert(RowKey::Rollout(service));
     }
 
-    /// A rollback to the current version changes no file, but retries a paused rollout.
+    /// Resumes the paused rollouts of the `named` secrets. A rollback to the current version
+    /// changes no file, but retries a paused rollout.
     fn resume_rollouts(
         &mut self,
         named: &BTreeSet<SecretId>,

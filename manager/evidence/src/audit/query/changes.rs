@@ -81,6 +81,8 @@ impl Query {
         Ok(QueryResult { found: rows, ..result })
     }
 
+    /// Returns an event's row if it matches and is visible. Also records in `result` any gap that
+    /// the scope causes, and whether the subject is known.
     fn change_row<T>(&self, mut event: Event, result: &mut QueryResult<T>) -> Option<ChangeRow> {
         let filter = &self.filter;
         let matches_actor = filter.actor.is_none() || self.is_actor(&event.actor);

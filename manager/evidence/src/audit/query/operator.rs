@@ -155,7 +155,8 @@ impl OperatorHistory {
         self.unknown_until = self.unknown_until.max(Some(gap.until));
     }
 
-    /// A route lasts until its operator is removed, so a gap matters even before `--since`.
+    /// Whether a gap may hide a route that the operator changed. A route lasts until its operator
+    /// is removed, so a gap matters even before `--since`.
     fn may_have_hidden_routes(&self) -> bool {
         let Some(until) = self.unknown_until else { return false };
         let was_created_later = self.created_at.is_some_and(|at| at > until);

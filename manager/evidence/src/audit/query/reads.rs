@@ -12,7 +12,8 @@ use crate::audit::value::Value;
 
 const MAX_ROWS: usize = 50_000;
 const DAY_NANOS: u64 = 86_400 * 1_000_000_000;
-/// A placeholder for the id of a removed secret, for legacy lines without ids.
+/// Stands in for the id of a secret that has since been removed. Legacy lines have only the name,
+/// which no longer leads to that id. No real id is this short.
 const REMOVED_SECRET_ID: &str = "gone";
 
 const TOO_MANY: Gap = Gap::new(
@@ -23,12 +24,14 @@ const TOO_MANY: Gap = Gap::new(
 const REMOVED_BEFORE_REPORT: &str =
     "has a read of a secret that was removed before the report came, so its inputs are unknown";
 
-/// A node reports only the first read of each day, so queries for reads start at midnight UTC.
+/// Rounds down to midnight UTC. Queries for reads start there, because a node reports only the
+/// first read of each day.
 pub fn start_of_day(unix_nanos: u64) -> u64 {
     unix_nanos / DAY_NANOS * DAY_NANOS
 }
 
-/// A lost report also hides the later reads of its day.
+/// Returns the last nanosecond of the UTC day. A gap extends to there, because a node does not
+/// report a read again on the day on which its report was lost.
 pub fn end_of_day(unix_nanos: u64) -> u64 {
     start_of_day(unix_nanos).saturating_add(DAY_NANOS - 1)
 }
@@ -46,10 +49,13 @@ pub struct ReadRow {
     pub version: u64,
     pub program: String,
     pub outcome: String,
-    /// The result through which the secret was read.
+    /// The secret that was opened, if a template rendered it from this one.
     pub through: Option<String>,
+    /// The earliest reported read, in Unix nanoseconds.
     pub first: u64,
+    /// The latest reported read, in Unix nanoseconds. Later reads on its day are not reported.
     pub last: u64,
+    /// The highest [`Read::count`] among the reads.
     pub count: u64,
 }
 
@@ -70,6 +76,7 @@ impl SecretNames {
         )
     }
 
+    /// Returns the id of the secret that had this name at the time `at`.
     fn id_at(&self, name: &str, at: u64) -> &str {
         let current = self.0.get(name).filter(|(_, created_at)| *created_at <= at);
         current.map_or(REMOVED_SECRET_ID, |(id, _)| id)
@@ -200,6 +207,7 @@ impl Query {
         Ok(result)
     }
 
+    /// Scans the log, and calls `add_read` with each matching read and the version that was read.
     fn collect_reads(
         &self,
         log: &impl Log,
@@ -283,6 +291,7 @@ impl ReadKey {
     }
 }
 
+/// Moves the fields that identify the secret and its version out of `read`.
 fn take_version(read: &mut Read, names: &SecretNames) -> Value {
     let id = read.secret_id.take().unwrap_or_else(|| names.id_at(&read.secret, read.at).to_owned());
     Value {

@@ -9,7 +9,8 @@ use keyhole_state::{CommandEffects, RowKey, State, UnconstrainedPolicy};
 
 use crate::audit::event::{Event, Route};
 
-/// `state` has applied the command. `policy` is from before it.
+/// Returns the routes that a command has changed. `state` has applied the command. `policy` is from
+/// before it.
 pub(super) fn changed_routes(
     state: &State,
     effects: &CommandEffects,
