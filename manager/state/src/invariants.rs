@@ -115,6 +115,7 @@ impl State {
             let rotation = self.rotations.get(&secret.id);
             let unrevoked_count = rotation.map_or(0, |rotation| rotation.unrevoked().count());
             let pinned = self.pinned_versions(secret.id).len();
+            // The other two are the current version and the one before it.
             if secret.versions.len() > KEPT_VERSIONS + pinned + unrevoked_count + 2 {
                 return Err(format!("secret {name}: {} versions kept", secret.versions.len()));
             }

@@ -330,7 +330,7 @@ impl PermissionCheck<'_> {
     }
 
     /// Checks that the operator may write a template. The new inputs must be in scope, because the
-    /// author could grant the result, so must the previous inputs, because the result's readers
+    /// author could grant the result. The previous inputs must be too, because the result's readers
     /// lose them.
     fn template(&self, new: &crate::NewTemplate) -> Result<(), Rejection> {
         let name = &new.name;

@@ -266,8 +266,8 @@ impl State {
         Ok(())
     }
 
-    /// Validates all items up front, which makes the rotation atomic. `pending_bytes` is the number of
-    /// bytes that other commands store first.
+    /// Validates all items up front, which makes the rotation atomic. `pending_bytes` is the number
+    /// of bytes that other commands store first.
     pub(crate) fn check_rotation(
         &self,
         items: &[RotateItem],

@@ -65,7 +65,7 @@ impl PendingResult {
         cause.unwrap_or(here).key.secret
     }
 
-    /// A message about the value at `placeholder`. `predicate` is its predicate, such as "is empty".
+    /// A message that says `predicate`, such as "is empty", of the value at `placeholder`.
     pub fn describe(&self, placeholder: &Placeholder, predicate: &dyn Display) -> String {
         let TemplateInput { name, is_new, .. } = &self.inputs[placeholder.input];
         let input = name.as_deref().unwrap_or("a secret outside your scope");
