@@ -31,17 +31,17 @@ impl RaftHandle {
         let keep = if purge_all { 0 } else { self.options.keep_log_bytes };
         renew(&self.store, &self.shared, keys, keep, progress).await?;
         let written = self.snapshot_index();
-        let dropped = self.store.log_bounds().dropped;
+        let compacted = self.store.log_bounds().compacted;
         let trigger = self.raft().trigger();
         let metrics = self.raft().metrics();
         loop {
             if metrics.borrow_watched().snapshot.map_or(0, |id| id.index) < written {
                 trigger.snapshot().await.map_err(|_| StoreError::Stopped)?;
             } else {
-                let Some(upto) = dropped else { return Ok(()) };
+                let Some(upto) = compacted else { return Ok(()) };
                 trigger.purge_log(upto.index).await.map_err(|_| StoreError::Stopped)?;
                 // Raft keeps entries while it sends them to a follower, and so the old log stays open.
-                if !purge_all || self.store.log_bounds().purged >= dropped {
+                if !purge_all || self.store.log_bounds().purged >= compacted {
                     return Ok(());
                 }
             }

@@ -63,18 +63,18 @@ impl dyn Disk + '_ {
         self.list().map_err(|e| StoreError::io("read", &self.dir(), &e))
     }
 
-    pub(super) fn flush(&self) -> Result<(), StoreError> {
+    pub(super) fn sync_with_context(&self) -> Result<(), StoreError> {
         self.sync().map_err(|e| StoreError::io("sync", &self.dir(), &e))
     }
 
-    pub(super) fn delete(&self, file: &str) -> Result<(), StoreError> {
+    pub(super) fn remove_with_context(&self, file: &str) -> Result<(), StoreError> {
         self.remove(file).map_err(|e| StoreError::io("remove", &self.name(file), &e))
     }
 
     /// Renames a file so that a power failure cannot undo it.
-    pub(super) fn replace(&self, from: &str, to: &str) -> Result<(), StoreError> {
+    pub(super) fn rename_durably(&self, from: &str, to: &str) -> Result<(), StoreError> {
         self.rename(from, to).map_err(|e| StoreError::io("rename", &self.name(from), &e))?;
-        self.flush()
+        self.sync_with_context()
     }
 }
 

@@ -65,13 +65,13 @@ impl FrameFile {
         kind: FileKind,
         key: &Arc<GenerationKey>,
     ) -> Result<Arc<Self>, StoreError> {
-        let [own, snapshot] =
+        let [file_name, snapshot] =
             [kind, FileKind::Snapshot].map(|kind| kind.name(key.header.generation));
-        let name = disk.name(&own);
-        let file = disk.open(&own, false).map_err(|e| StoreError::io("open", &name, &e))?;
+        let name = disk.name(&file_name);
+        let file = disk.open(&file_name, false).map_err(|e| StoreError::io("open", &name, &e))?;
         if SealedStore::read(&*file, kind, &name)? != key.header {
-            let what = format!("it does not belong to {}", disk.name(&snapshot));
-            return Err(StoreError::damaged(&name, what));
+            let reason = format!("it does not belong to {}", disk.name(&snapshot));
+            return Err(StoreError::damaged(&name, reason));
         }
         Ok(Arc::new(Self { file, name, key: key.clone(), header: key.header.header_bytes(kind) }))
     }

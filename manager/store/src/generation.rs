@@ -45,20 +45,20 @@ pub(super) struct DraftFiles {
     number: u64,
     pub(super) keep: bool,
     /// Prevents another generation from starting.
-    _busy: Option<OwnedMutexGuard<()>>,
+    _generation_guard: Option<OwnedMutexGuard<()>>,
 }
 
 impl DraftGeneration {
     pub(super) fn new(
         disk: Arc<dyn Disk>,
         key: GenerationKey,
-        busy: Option<OwnedMutexGuard<()>>,
+        generation_guard: Option<OwnedMutexGuard<()>>,
     ) -> Result<Self, StoreError> {
         let number = key.header.generation;
         remove_other_generations(&*disk, number - 1)?;
-        let files = DraftFiles { disk, number, keep: false, _busy: busy };
+        let files = DraftFiles { disk, number, keep: false, _generation_guard: generation_guard };
         let snapshot = FrameFile::create(&*files.disk, FileKind::Snapshot, &Arc::new(key))?;
-        files.disk.flush()?;
+        files.disk.sync_with_context()?;
         let end = snapshot.start();
         Ok(Self { files, snapshot, end, chunk: SnapshotPiece::default(), chunk_bytes: 0, rows: 0 })
     }
@@ -91,12 +91,13 @@ impl DraftGeneration {
         applied: Vec<u8>,
         at: LogPosition,
         vote: Vec<u8>,
-        own: Vec<(&str, SecretBytes)>,
+        local_secrets: Vec<(&str, SecretBytes)>,
     ) -> Result<PreparedGeneration, StoreError> {
-        let own = own.into_iter().map(|(name, secret)| (name.to_owned(), Arc::new(secret)));
+        let local_secrets =
+            local_secrets.into_iter().map(|(name, secret)| (name.to_owned(), Arc::new(secret)));
         self.complete(
             Some(applied),
-            &own.collect(),
+            &local_secrets.collect(),
             vec![LogChange::Purge(at), LogChange::Vote(vote)],
         )
     }
@@ -105,11 +106,12 @@ impl DraftGeneration {
     pub(super) fn complete(
         self,
         applied: Option<Vec<u8>>,
-        own: &LocalSecrets,
+        local_secrets: &LocalSecrets,
         changes: Vec<LogChange>,
     ) -> Result<PreparedGeneration, StoreError> {
         let Self { files, snapshot, end, chunk, rows, .. } = self;
-        let summary = Some(SnapshotSummary { rows, applied, own: snapshot.key.seal_secrets(own)? });
+        let summary =
+            Some(SnapshotSummary { rows, applied, own: snapshot.key.seal_secrets(local_secrets)? });
         let end = snapshot.append(end, &chunk)?;
         snapshot.append(end, &SnapshotPiece { rows: Vec::new(), summary })?;
         let create = |kind| FrameFile::create(&*files.disk, kind, &snapshot.key);
@@ -118,7 +120,7 @@ impl DraftGeneration {
         snapshot.finish()?;
         log.file.finish()?;
         log.mark.0.finish()?;
-        files.disk.flush()?;
+        files.disk.sync_with_context()?;
         Ok(PreparedGeneration {
             files,
             snapshot: Snapshot::open(snapshot)?,
@@ -135,7 +137,8 @@ impl DraftFiles {
     /// find either.
     pub(super) fn make_current(&mut self) -> Result<(), StoreError> {
         self.keep = true;
-        self.disk.replace(&unfinished(self.number), &FileKind::Snapshot.name(self.number))?;
+        self.disk
+            .rename_durably(&unfinished(self.number), &FileKind::Snapshot.name(self.number))?;
         remove_other_generations(&*self.disk, self.number)
     }
 }

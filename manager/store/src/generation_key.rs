@@ -74,9 +74,12 @@ impl GenerationKey {
         Some(content)
     }
 
-    pub(super) fn seal_secrets(&self, own: &LocalSecrets) -> Result<SealedSecrets, StoreError> {
+    pub(super) fn seal_secrets(
+        &self,
+        local_secrets: &LocalSecrets,
+    ) -> Result<SealedSecrets, StoreError> {
         let mut secrets = BTreeMap::new();
-        for (name, secret) in own {
+        for (name, secret) in local_secrets {
             let mut buffer = locked_copy(&[&[0; SALT_LEN], secret.as_slice(), &[0; TAG_LEN]])?;
             self.seal(name.as_bytes(), buffer.as_mut_slice())?;
             secrets.insert(name.clone(), buffer.as_slice().to_vec());
@@ -85,15 +88,15 @@ impl GenerationKey {
     }
 
     pub(super) fn open_secrets(&self, sealed: &SealedSecrets) -> Result<LocalSecrets, StoreError> {
-        let mut own = LocalSecrets::new();
+        let mut local_secrets = LocalSecrets::new();
         for (name, bytes) in &sealed.secrets {
             let mut buffer = locked_copy(&[bytes])?;
             let secret = self.open(name.as_bytes(), buffer.as_mut_slice());
             let secret =
                 secret.ok_or_else(|| StoreError::keys("open the manager's own secret", name))?;
-            own.insert(name.clone(), Arc::new(locked_copy(&[secret])?));
+            local_secrets.insert(name.clone(), Arc::new(locked_copy(&[secret])?));
         }
-        Ok(own)
+        Ok(local_secrets)
     }
 
     fn cipher(&self, salt: &[u8]) -> Cipher {

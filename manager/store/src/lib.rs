@@ -66,7 +66,7 @@ struct SharedStore {
     /// Held while a generation is being written, which also keeps the directory locked.
     generation_lock: Arc<tokio::sync::Mutex<()>>,
     commits: Histogram,
-    speed: latency::DiskLatency,
+    disk_latency: latency::DiskLatency,
 }
 
 /// The store's in-memory state, including queued changes.
@@ -77,7 +77,7 @@ struct Memory {
     log: log_index::LogIndex,
     log_file: Arc<frames::FrameFile>,
     log_size: u64,
-    dropped: Option<LogPosition>,
+    compacted: Option<LogPosition>,
     /// Unlike the other fields, only what is on disk.
     vote: Option<Vec<u8>>,
     progress: LogProgress,
@@ -93,7 +93,7 @@ impl SharedStore {
             wake_writer: Default::default(),
             generation_lock: Default::default(),
             commits: metrics::duration_histogram(),
-            speed: Default::default(),
+            disk_latency: Default::default(),
         }
     }
 
@@ -119,7 +119,7 @@ pub struct LogBounds {
     pub purged: Option<LogPosition>,
     /// The last entry that this generation has left out. Such entries can be read until they are
     /// purged, but not after a restart.
-    pub dropped: Option<LogPosition>,
+    pub compacted: Option<LogPosition>,
     /// The last entry, or the last purged entry if the log is empty.
     pub last: Option<LogPosition>,
     /// The used part of the log's file, in bytes.
@@ -160,7 +160,7 @@ impl Store {
     /// How long a write takes, if the disk is too slow.
     #[must_use]
     pub fn slow_disk(&self) -> Option<Duration> {
-        self.shared.speed.excessive_latency()
+        self.shared.disk_latency.excessive_latency()
     }
 
     /// Fails if the store has failed or was stopped.
@@ -170,7 +170,7 @@ impl Store {
 
     /// Appends log entries. They can be read as soon as this function returns.
     pub fn append(&self, rows: Vec<LogRow>, done: OnWritten) {
-        self.change(done, |memory| {
+        self.enqueue(done, |memory| {
             for row in rows {
                 memory.log.append(&row)?;
                 memory.queue.changes.push(LogChange::Entry(row));
@@ -181,7 +181,7 @@ impl Store {
 
     /// Saves the vote. The vote and changes of the log reach the disk in their order.
     pub fn save_vote(&self, vote: Vec<u8>, done: OnWritten) {
-        self.record(LogChange::Vote(vote), done, |_| ());
+        self.enqueue_change(LogChange::Vote(vote), done, |_| ());
     }
 
     /// The last vote that is on disk.
@@ -216,19 +216,21 @@ impl Store {
     /// function returns.
     pub fn truncate_after(&self, last: Option<u64>, done: OnWritten) {
         let from = last.map_or(0, |index| index + 1);
-        self.record(LogChange::Truncate(from), done, |memory| memory.log.truncate(from));
+        self.enqueue_change(LogChange::Truncate(from), done, |memory| memory.log.truncate(from));
     }
 
     /// Hides the entries up to `upto`, inclusive. They leave the disk with the next generation.
     pub fn purge(&self, upto: LogPosition) {
-        self.record(LogChange::Purge(upto), Box::new(drop), |memory| memory.log.purge(upto));
+        self.enqueue_change(LogChange::Purge(upto), Box::new(drop), |memory| {
+            memory.log.purge(upto)
+        });
     }
 
     /// The bounds of the log, with the changes that are still in the queue.
     #[must_use]
     pub fn log_bounds(&self) -> LogBounds {
-        let Memory { log, dropped, log_size, .. } = &*self.shared.lock();
-        LogBounds { purged: log.purged, dropped: *dropped, last: log.last(), bytes: *log_size }
+        let Memory { log, compacted, log_size, .. } = &*self.shared.lock();
+        LogBounds { purged: log.purged, compacted: *compacted, last: log.last(), bytes: *log_size }
     }
 
     /// Reads the entries of `range` that the log has: at most `limit` bytes, but at least one entry.
@@ -239,16 +241,16 @@ impl Store {
 
     /// Commits everything in the queue.
     pub fn flush(&self, done: OnWritten) {
-        self.change(done, |_| Ok(()));
+        self.enqueue(done, |_| Ok(()));
     }
 
     /// Stores a secret that only this manager has, or removes it.
     pub fn local_put(&self, name: &str, secret: Option<SecretBytes>, done: OnWritten) {
-        self.change(done, |memory| {
-            let own = Arc::make_mut(&mut memory.local_secrets);
+        self.enqueue(done, |memory| {
+            let local_secrets = Arc::make_mut(&mut memory.local_secrets);
             match secret {
-                Some(secret) => own.insert(name.to_owned(), Arc::new(secret)),
-                None => own.remove(name),
+                Some(secret) => local_secrets.insert(name.to_owned(), Arc::new(secret)),
+                None => local_secrets.remove(name),
             };
             memory.queue.local_secrets_changed = true;
             Ok(())
@@ -257,8 +259,8 @@ impl Store {
 
     /// A secret that was stored with [`Self::local_put`].
     pub fn local_get(&self, name: &str) -> Result<Option<SecretBytes>, StoreError> {
-        let own = self.shared.lock().local_secrets.clone();
-        own.get(name).map(|secret| locked_copy(&[secret.as_slice()])).transpose()
+        let local_secrets = self.shared.lock().local_secrets.clone();
+        local_secrets.get(name).map(|secret| locked_copy(&[secret.as_slice()])).transpose()
     }
 
     /// Begins the next generation, under the current key unless `keys` is given. Blocks. Fails if
@@ -267,7 +269,7 @@ impl Store {
         &self,
         keys: Option<(Kek, SealedFor)>,
     ) -> Result<DraftGeneration, StoreError> {
-        let busy =
+        let generation_guard =
             self.shared.generation_lock.clone().try_lock_owned().map_err(|_| {
                 StoreError::keys("rewrite the store", "a rewrite is already running")
             })?;
@@ -277,7 +279,7 @@ impl Store {
             keys.unwrap_or_else(|| (current.kek.clone(), current.header.sealed_for()));
         let number = current.header.generation + 1;
         let key = GenerationKey::new(self.identity.clone(), number, &kek, sealed_for)?;
-        DraftGeneration::new(disk, key, Some(busy))
+        DraftGeneration::new(disk, key, Some(generation_guard))
     }
 
     /// Finishes the snapshot of `draft`, which covers all entries up to `at`. The new log retains only
@@ -297,16 +299,16 @@ impl Store {
         let in_log = log.position_before(next_index(at)) == at;
         let purged =
             if in_log { at.min(log.position_before(log.suffix_start(keep_bytes))) } else { at };
-        let purged = purged.max(memory.dropped);
+        let purged = purged.max(memory.compacted);
         // Applied entries never change. So they are copied now, while no change has to wait.
         let entries = log.plan_read(next_index(purged)..next_index(at), u64::MAX);
-        let own = memory.local_secrets.clone();
+        let local_secrets = memory.local_secrets.clone();
         drop(memory);
         let entries = entries.read()?.into_iter().map(LogChange::Entry).collect();
         Ok(PreparedGeneration {
             purged,
             next_index: next_index(at),
-            ..draft.complete(Some(applied), &own, entries)?
+            ..draft.complete(Some(applied), &local_secrets, entries)?
         })
     }
 
@@ -314,7 +316,7 @@ impl Store {
     /// store is unchanged.
     pub fn switch_generation(&self, next: PreparedGeneration, done: OnWritten) {
         let mut next = Some((next, done));
-        self.change(Box::new(drop), |memory| {
+        self.enqueue(Box::new(drop), |memory| {
             memory.queue.next_generation = next.take();
             Ok(())
         });
@@ -350,15 +352,20 @@ impl Store {
         drop(self.shared.generation_lock.lock().await);
     }
 
-    fn record(&self, change: LogChange, done: OnWritten, in_memory: impl FnOnce(&mut Memory)) {
-        self.change(done, |memory| {
+    fn enqueue_change(
+        &self,
+        change: LogChange,
+        done: OnWritten,
+        in_memory: impl FnOnce(&mut Memory),
+    ) {
+        self.enqueue(done, |memory| {
             in_memory(memory);
             memory.queue.changes.push(change);
             Ok(())
         });
     }
 
-    fn change(&self, done: OnWritten, work: impl FnOnce(&mut Memory) -> Result<(), StoreError>) {
+    fn enqueue(&self, done: OnWritten, work: impl FnOnce(&mut Memory) -> Result<(), StoreError>) {
         let mut memory = self.shared.lock();
         if let Err(error) = memory.disk().and_then(|_| work(&mut memory)) {
             drop(memory);

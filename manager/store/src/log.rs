@@ -84,7 +84,7 @@ impl Log {
                     LogChange::Reached(progress) => replayed.progress = progress,
                     LogChange::Truncate(from) => replayed.index.truncate(from),
                     LogChange::Purge(upto) => replayed.index.purge(upto),
-                    LogChange::Own(own) => replayed.local_secrets = Some(own),
+                    LogChange::Own(local_secrets) => replayed.local_secrets = Some(local_secrets),
                 }
             }
             self.end = end;

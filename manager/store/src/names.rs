@@ -56,9 +56,9 @@ pub(super) fn remove_other_generations(disk: &dyn Disk, keep: u64) -> Result<(),
     names.sort_by_key(|name| name.ends_with(UNFINISHED));
     for name in names {
         if name.ends_with(UNFINISHED) {
-            disk.flush()?;
+            disk.sync_with_context()?;
         }
-        disk.delete(&name)?;
+        disk.remove_with_context(&name)?;
     }
     Ok(())
 }

@@ -63,7 +63,7 @@ impl Store {
     /// Reads the header of the store in `dir`.
     pub fn read_header(dir: &Path) -> Result<SealedStore, StoreError> {
         let disk = Dir::lock(dir)?;
-        match legacy::find(&*disk)? {
+        match legacy::recover_and_find(&*disk)? {
             Some(header) => Ok(header),
             None => current_header(&*disk),
         }
@@ -139,9 +139,9 @@ impl Store {
         kek: &Kek,
         on_fatal: OnFatal,
         mut load: RowLoader<'_>,
-        short: ShortLog,
+        on_short_log: ShortLog,
     ) -> Result<(Self, StoreWriter), StoreError> {
-        if legacy::find(&*disk)?.is_some() {
+        if legacy::recover_and_find(&*disk)?.is_some() {
             legacy::migrate(&disk, kek, load)?;
             load = &|_, _| Ok(());
         }
@@ -158,13 +158,13 @@ impl Store {
         let mut log = Log::new(open(FileKind::Log)?, open(FileKind::Mark)?);
         let replayed = thread::scope(|scope| {
             let replay = thread::Builder::new()
-                .spawn_scoped(scope, || log.replay(short))
+                .spawn_scoped(scope, || log.replay(on_short_log))
                 .map_err(|e| StoreError::io("start a thread to read", &disk.dir(), &e))?;
             snapshot.for_each(|key, value| load(key, value).map(|()| true))?;
             replay.join().unwrap_or(Err(StoreError::Stopped))
         })?;
         // The last process may have been killed between its rename and its flush of the directory.
-        disk.flush()?;
+        disk.sync_with_context()?;
         names::remove_other_generations(&*disk, number)?;
         let shared = Arc::new(SharedStore::new(Memory {
             disk: Some(disk),
@@ -172,7 +172,7 @@ impl Store {
                 key.open_secrets(replayed.local_secrets.as_ref().unwrap_or(&snapshot.summary.own))?,
             ),
             snapshot,
-            dropped: replayed.index.purged,
+            compacted: replayed.index.purged,
             log: replayed.index,
             log_file: log.file.clone(),
             log_size: log.end.offset,
@@ -204,8 +204,8 @@ fn current_header(disk: &dyn Disk) -> Result<SealedStore, StoreError> {
     }
     let header = header(disk, &files[0])?;
     if header.generation != number {
-        let what = format!("it belongs to generation {}", header.generation);
-        return Err(StoreError::damaged(&disk.name(&files[0]), what));
+        let reason = format!("it belongs to generation {}", header.generation);
+        return Err(StoreError::damaged(&disk.name(&files[0]), reason));
     }
     Ok(header)
 }

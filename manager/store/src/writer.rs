@@ -97,16 +97,16 @@ impl StoreWriter {
             next.purged = next.purged.max(memory.log.purged);
             (memory.log.plan_read(next.next_index..u64::MAX, u64::MAX), next)
         });
-        let own = memory.local_secrets.clone();
+        let local_secrets = memory.local_secrets.clone();
         self.progress = memory.progress;
         drop(memory);
         if queue.local_secrets_changed {
-            queue.changes.push(LogChange::Own(self.log.file.key.seal_secrets(&own)?));
+            queue.changes.push(LogChange::Own(self.log.file.key.seal_secrets(&local_secrets)?));
         }
         self.commit(queue.changes)?;
         waiting.drain(..callers).for_each(|done| done(Ok(())));
         if let Some((entries, mut next)) = next {
-            let caught_up = self.catch_up(&mut next, entries, &own);
+            let caught_up = self.catch_up(&mut next, entries, &local_secrets);
             match caught_up {
                 Ok(()) => self.switch_to(next)?,
                 Err(_) => drop(next),
@@ -122,9 +122,9 @@ impl StoreWriter {
             _ => None,
         });
         changes.push(LogChange::Reached(self.progress));
-        self.shared.speed.begin_commit();
+        self.shared.disk_latency.begin_commit();
         let frames = self.log.commit(changes)?;
-        self.shared.commits.observe(self.shared.speed.finish_commit().as_secs_f64());
+        self.shared.commits.observe(self.shared.disk_latency.finish_commit().as_secs_f64());
         self.mark_written_at = Some(Instant::now());
         let memory = &mut *self.shared.lock();
         memory.vote = vote.or(memory.vote.take());
@@ -140,12 +140,12 @@ impl StoreWriter {
         &self,
         next: &mut PreparedGeneration,
         entries: ReadPlan,
-        own: &LocalSecrets,
+        local_secrets: &LocalSecrets,
     ) -> Result<(), StoreError> {
         let mut changes = Vec::from_iter(next.purged.map(LogChange::Purge));
         changes.extend(entries.read()?.into_iter().map(LogChange::Entry));
         changes.extend(self.shared.lock().vote.clone().map(LogChange::Vote));
-        changes.push(LogChange::Own(next.log.file.key.seal_secrets(own)?));
+        changes.push(LogChange::Own(next.log.file.key.seal_secrets(local_secrets)?));
         changes.push(LogChange::Reached(self.progress));
         next.frames.extend(next.log.commit(changes)?);
         next.log.mark.0.sync()
@@ -160,7 +160,7 @@ impl StoreWriter {
         memory.log.add_frames(next.frames);
         memory.log_file = self.log.file.clone();
         memory.log_size = self.log.end.offset;
-        memory.dropped = next.purged;
+        memory.compacted = next.purged;
         memory.snapshot = Arc::new(next.snapshot);
         Ok(())
     }

@@ -36,7 +36,7 @@ pub(super) fn is_present(names: &[String]) -> bool {
 
 /// The header of the store, if it has format 1. Completes a migration that was interrupted after the
 /// notice was installed.
-pub(super) fn find(disk: &dyn Disk) -> Result<Option<SealedStore>, StoreError> {
+pub(super) fn recover_and_find(disk: &dyn Disk) -> Result<Option<SealedStore>, StoreError> {
     let names = disk.names()?;
     let missing =
         |file, other| StoreError::Missing { file: disk.name(file), other: disk.name(other) };
@@ -58,8 +58,8 @@ pub(super) fn find(disk: &dyn Disk) -> Result<Option<SealedStore>, StoreError> {
     if !contains(&names, &names::unfinished(1)) {
         return Err(missing("snapshot-N", STORE));
     }
-    disk.flush()?;
-    finish(disk).map(|()| None)
+    disk.sync_with_context()?;
+    finish_install(disk).map(|()| None)
 }
 
 /// The header of a complete rewrite that never replaced the old store.
@@ -76,14 +76,14 @@ impl PreparedGeneration {
     pub fn install_first(mut self) -> Result<(), StoreError> {
         write_notice(&*self.files.disk)?;
         self.files.keep = true;
-        replace_by_notice(&*self.files.disk)
+        install_notice(&*self.files.disk)
     }
 }
 
 /// Writes the notice under a temporary name.
 fn write_notice(disk: &dyn Disk) -> Result<(), StoreError> {
     if contains(&disk.names()?, NOTICE) {
-        disk.delete(NOTICE)?;
+        disk.remove_with_context(NOTICE)?;
     }
     let written = database::notice().and_then(|notice| {
         let file = disk.open(NOTICE, true)?;
@@ -97,18 +97,18 @@ fn write_notice(disk: &dyn Disk) -> Result<(), StoreError> {
 }
 
 /// Makes the complete first generation the store.
-fn replace_by_notice(disk: &dyn Disk) -> Result<(), StoreError> {
-    disk.replace(NOTICE, STORE)?;
-    finish(disk)
+fn install_notice(disk: &dyn Disk) -> Result<(), StoreError> {
+    disk.rename_durably(NOTICE, STORE)?;
+    finish_install(disk)
 }
 
-fn finish(disk: &dyn Disk) -> Result<(), StoreError> {
+fn finish_install(disk: &dyn Disk) -> Result<(), StoreError> {
     let names = disk.names()?;
     for file in LEFTOVERS.into_iter().chain([NEXT_STORE, NEXT_MARK]) {
         if contains(&names, file) {
-            disk.delete(file)?;
-            disk.flush()?;
+            disk.remove_with_context(file)?;
+            disk.sync_with_context()?;
         }
     }
-    disk.replace(&names::unfinished(1), &FileKind::Snapshot.name(1))
+    disk.rename_durably(&names::unfinished(1), &FileKind::Snapshot.name(1))
 }

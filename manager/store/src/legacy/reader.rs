@@ -78,7 +78,7 @@ fn copy(
         return Err(StoreError::RolledBack { file: db.name, found: tip.seq, acknowledged });
     }
     let changes = read_log(&db, &cipher, &tip)?;
-    let own = read_local_secrets(&db, &cipher, &tip)?;
+    let local_secrets = read_local_secrets(&db, &cipher, &tip)?;
     let sealed_for = SealedFor { number: tip.key_number, locked: header.locked };
     let key = GenerationKey::new(header.identity, 1, kek, sealed_for)?;
     let mut draft = DraftGeneration::new(disk.clone(), key, None)?;
@@ -91,7 +91,7 @@ fn copy(
         let [key, value] = [key, value].map(Bytes::copy_from_slice);
         draft.put(EncodedRow { key, value: Some(value), again: false }).map(drop)
     })?;
-    draft.complete(tip.applied, &own, changes)
+    draft.complete(tip.applied, &local_secrets, changes)
 }
 
 fn read_mark(disk: &dyn Disk, file: &str, cipher: &LegacyCipher) -> Result<u64, StoreError> {
@@ -135,14 +135,15 @@ fn read_local_secrets(
     cipher: &LegacyCipher,
     tip: &Tip,
 ) -> Result<LocalSecrets, StoreError> {
-    let mut own = LocalSecrets::new();
+    let mut local_secrets = LocalSecrets::new();
     db.for_each_row(LOCALS, tip.locals, |hash, sealed| {
         let mut sealed = locked_copy(&[sealed])?;
         let (name, secret) = cipher
             .open_named("local", &hash, sealed.as_mut_slice())
             .ok_or_else(|| db.damaged("a local row does not open"))?;
-        own.insert(String::from_utf8_lossy(name).into_owned(), Arc::new(locked_copy(&[secret])?));
+        local_secrets
+            .insert(String::from_utf8_lossy(name).into_owned(), Arc::new(locked_copy(&[secret])?));
         Ok(())
     })?;
-    Ok(own)
+    Ok(local_secrets)
 }
