@@ -59,6 +59,14 @@ impl dyn Disk + '_ {
         self.path().display().to_string()
     }
 
+    pub(super) fn open_existing(&self, file: &str) -> io::Result<Box<dyn DiskFile>> {
+        self.open(file, false)
+    }
+
+    pub(super) fn create_new(&self, file: &str) -> io::Result<Box<dyn DiskFile>> {
+        self.open(file, true)
+    }
+
     pub(super) fn names(&self) -> Result<Vec<String>, StoreError> {
         self.list().map_err(|e| StoreError::io("read", &self.dir(), &e))
     }

@@ -51,7 +51,7 @@ impl FrameFile {
         let name = disk.name(&kind.name(number));
         let first_name =
             if kind == FileKind::Snapshot { unfinished(number) } else { kind.name(number) };
-        let file = disk.open(&first_name, true).map_err(|e| StoreError::io("create", &name, &e))?;
+        let file = disk.create_new(&first_name).map_err(|e| StoreError::io("create", &name, &e))?;
         Ok(Arc::new(Self { file, name, key: key.clone(), header: key.header.header_bytes(kind) }))
     }
 
@@ -68,7 +68,7 @@ impl FrameFile {
         let [file_name, snapshot] =
             [kind, FileKind::Snapshot].map(|kind| kind.name(key.header.generation));
         let name = disk.name(&file_name);
-        let file = disk.open(&file_name, false).map_err(|e| StoreError::io("open", &name, &e))?;
+        let file = disk.open_existing(&file_name).map_err(|e| StoreError::io("open", &name, &e))?;
         if SealedStore::read(&*file, kind, &name)? != key.header {
             let reason = format!("it does not belong to {}", disk.name(&snapshot));
             return Err(StoreError::damaged(&name, reason));

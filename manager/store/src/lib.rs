@@ -47,6 +47,12 @@ use std::time::Duration;
 /// Called when a change is on disk, or with the reason why it never will be.
 pub type OnWritten = Box<dyn FnOnce(Result<(), StoreError>) + Send>;
 
+/// Returns the callback for a change that nobody waits for.
+#[must_use]
+pub fn ignore_outcome() -> OnWritten {
+    Box::new(|_outcome| ())
+}
+
 /// Called once, from the writer's thread, when the store has failed for good.
 pub type OnFatal = Box<dyn FnOnce(&StoreError) + Send>;
 
@@ -55,7 +61,28 @@ pub struct Store {
     identity: StoreIdentity,
     shared: Arc<SharedStore>,
     /// `None` in a simulation, which has no threads.
-    writer: Option<Mutex<Option<JoinHandle<()>>>>,
+    writer: Option<WriterThread>,
+}
+
+/// The thread that runs the [`StoreWriter`].
+struct WriterThread {
+    /// `None` once a caller has joined the thread.
+    handle: Mutex<Option<JoinHandle<()>>>,
+}
+
+impl WriterThread {
+    fn new(handle: JoinHandle<()>) -> Self {
+        Self { handle: Mutex::new(Some(handle)) }
+    }
+
+    /// Waits for the thread to exit. Later calls return at once.
+    fn join(&self) {
+        let handle = self.handle.lock().take();
+        if let Some(handle) = handle {
+            // A panic of the writer has been reported already.
+            let _ = handle.join();
+        }
+    }
 }
 
 /// What the writer and the callers share.
@@ -221,7 +248,7 @@ impl Store {
 
     /// Hides the entries up to `upto`, inclusive. They leave the disk with the next generation.
     pub fn purge(&self, upto: LogPosition) {
-        self.enqueue_change(LogChange::Purge(upto), Box::new(drop), |memory| {
+        self.enqueue_change(LogChange::Purge(upto), ignore_outcome(), |memory| {
             memory.log.purge(upto)
         });
     }
@@ -315,12 +342,13 @@ impl Store {
     /// Makes `next` the store, and deletes the current generation. If `next` cannot be written, the
     /// store is unchanged.
     pub fn switch_generation(&self, next: PreparedGeneration, done: OnWritten) {
-        let mut next = Some((next, done));
-        self.enqueue(Box::new(drop), |memory| {
-            memory.queue.next_generation = next.take();
+        let mut unqueued = Some((next, done));
+        self.enqueue(ignore_outcome(), |memory| {
+            memory.queue.next_generation = unqueued.take();
             Ok(())
         });
-        if let Some((_, done)) = next {
+        // The closure has not run if the store has failed or was stopped.
+        if let Some((_, done)) = unqueued {
             done(self.check_running());
         }
     }
@@ -341,9 +369,8 @@ impl Store {
     pub fn stop(&self) {
         let _dir_lock = self.shared.lock().disk.take();
         self.shared.wake_writer.notify_one();
-        if let Some(thread) = self.writer.as_ref().and_then(|thread| thread.lock().take()) {
-            // A panic of the writer has been reported already.
-            let _ = thread.join();
+        if let Some(writer) = &self.writer {
+            writer.join();
         }
     }
 
@@ -367,7 +394,8 @@ impl Store {
 
     fn enqueue(&self, done: OnWritten, work: impl FnOnce(&mut Memory) -> Result<(), StoreError>) {
         let mut memory = self.shared.lock();
-        if let Err(error) = memory.disk().and_then(|_| work(&mut memory)) {
+        let queued = memory.disk().and_then(|_| work(&mut memory));
+        if let Err(error) = queued {
             drop(memory);
             return done(Err(error));
         }

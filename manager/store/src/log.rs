@@ -90,10 +90,13 @@ impl Log {
             self.end = end;
             last = span;
         }
+
         let FrameEnd { offset: at, number, .. } = self.end;
         self.missing_frames = acknowledged.saturating_sub(number);
         let is_short = self.missing_frames > 0 && short == ShortLog::Reject;
-        if file.has_frame_in(at..size)? || is_short && file.frame_at(at, size)?.is_some() {
+        let is_corrupt =
+            file.has_frame_in(at..size)? || (is_short && file.frame_at(at, size)?.is_some());
+        if is_corrupt {
             return Err(file.corrupt_frame_at(at));
         }
         if is_short {
@@ -103,6 +106,7 @@ impl Log {
                 acknowledged,
             });
         }
+
         if number > acknowledged {
             // The last frame may be only in the page cache. If its flush has failed, the kernel even
             // believes that the disk has it.
@@ -126,6 +130,7 @@ impl Log {
                 bytes += change.encoded_len();
                 batch.records.push(Record { change: Some(change) });
             }
+
             let at = self.end.offset;
             self.end = self.file.append(self.end, &batch)?;
             if self.end.offset > self.reserved {
@@ -134,21 +139,27 @@ impl Log {
             }
             self.serial_frames =
                 if batch.entries().nth(1).is_some() { 0 } else { self.serial_frames + 1 };
-            if self.serial_frames >= SERIAL_THRESHOLD
-                && at / ZERO_FILL_BYTES < self.end.offset / ZERO_FILL_BYTES
-            {
-                // After one large write, the kernel would count all of it as written again for each
-                // frame.
-                let [from, to] = [PAGE_BYTES as u64, ZERO_FILL_BYTES]
-                    .map(|step| (self.end.offset + 1).next_multiple_of(step));
-                for page in (from..to).step_by(PAGE_BYTES) {
-                    self.file.write(page, &[0; PAGE_BYTES])?;
-                }
+            let entered_new_block = at / ZERO_FILL_BYTES < self.end.offset / ZERO_FILL_BYTES;
+            if self.serial_frames >= SERIAL_THRESHOLD && entered_new_block {
+                self.zero_fill_ahead()?;
             }
+
             self.file.sync()?;
             frames.extend(batch.frame(&self.file, at..self.end.offset));
         }
         self.mark.write(self.end.number + self.missing_frames)?;
         Ok(frames)
+    }
+
+    /// Writes zeros from the next page up to the next multiple of [`ZERO_FILL_BYTES`].
+    fn zero_fill_ahead(&self) -> Result<(), StoreError> {
+        let from = (self.end.offset + 1).next_multiple_of(PAGE_BYTES as u64);
+        let to = (self.end.offset + 1).next_multiple_of(ZERO_FILL_BYTES);
+        // Write page by page. After one large write, the kernel would count all of it as written
+        // again for each frame.
+        for page in (from..to).step_by(PAGE_BYTES) {
+            self.file.write(page, &[0; PAGE_BYTES])?;
+        }
+        Ok(())
     }
 }

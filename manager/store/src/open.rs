@@ -11,12 +11,10 @@ use super::{
     DraftGeneration, Memory, OnFatal, RowLoader, SealedFor, SealedStore, SharedStore, Snapshot,
     Store,
 };
-use super::{StoreError, StoreIdentity, StoreWriter, legacy};
+use super::{StoreError, StoreIdentity, StoreWriter, WriterThread, legacy};
 use crate::keys::Kek;
 use std::path::Path;
 use std::sync::Arc;
-
-use parking_lot::Mutex;
 use std::thread;
 
 impl Store {
@@ -119,7 +117,7 @@ impl Store {
             .name("store-writer".to_owned())
             .spawn(|| writer.run())
             .map_err(|e| StoreError::io("start the writer of", &disk.dir(), &e))?;
-        self.writer = Some(Mutex::new(Some(thread)));
+        self.writer = Some(WriterThread::new(thread));
         Ok(self)
     }
 
@@ -145,6 +143,7 @@ impl Store {
             legacy::migrate(&disk, kek, load)?;
             load = &|_, _| Ok(());
         }
+
         let header = current_header(&*disk)?;
         let number = header.generation;
         let identity = header.identity.clone();
@@ -156,6 +155,7 @@ impl Store {
         let open = |kind| FrameFile::open(&*disk, kind, &key);
         let snapshot = Arc::new(Snapshot::open(open(FileKind::Snapshot)?)?);
         let mut log = Log::new(open(FileKind::Log)?, open(FileKind::Mark)?);
+
         let replayed = thread::scope(|scope| {
             let replay = thread::Builder::new()
                 .spawn_scoped(scope, || log.replay(on_short_log))
@@ -163,9 +163,11 @@ impl Store {
             snapshot.for_each(|key, value| load(key, value).map(|()| true))?;
             replay.join().unwrap_or(Err(StoreError::Stopped))
         })?;
+
         // The last process may have been killed between its rename and its flush of the directory.
         disk.sync_with_context()?;
         names::remove_other_generations(&*disk, number)?;
+
         let shared = Arc::new(SharedStore::new(Memory {
             disk: Some(disk),
             local_secrets: Arc::new(
@@ -212,7 +214,7 @@ fn current_header(disk: &dyn Disk) -> Result<SealedStore, StoreError> {
 
 fn header(disk: &dyn Disk, snapshot: &str) -> Result<SealedStore, StoreError> {
     let name = disk.name(snapshot);
-    let file = disk.open(snapshot, false).map_err(|e| StoreError::io("open", &name, &e))?;
+    let file = disk.open_existing(snapshot).map_err(|e| StoreError::io("open", &name, &e))?;
     SealedStore::read(&*file, FileKind::Snapshot, &name)
 }
 

@@ -79,15 +79,10 @@ impl StoreWriter {
         }
         if memory.queue.waiting.is_empty() && (is_running || memory.progress == self.progress) {
             drop(memory);
-            if self
-                .mark_written_at
-                .take_if(|at| !is_running || at.elapsed() >= MARK_FLUSH_DELAY)
-                .is_some()
-            {
-                self.log.mark.0.sync()?;
-            }
+            self.sync_mark_if_due(is_running)?;
             return Ok(is_running);
         }
+
         // Under this lock, the memory is exactly what the log will say after this step.
         let mut queue = std::mem::take(&mut memory.queue);
         let callers = queue.waiting.len();
@@ -100,20 +95,33 @@ impl StoreWriter {
         let local_secrets = memory.local_secrets.clone();
         self.progress = memory.progress;
         drop(memory);
+
         if queue.local_secrets_changed {
             queue.changes.push(LogChange::Own(self.log.file.key.seal_secrets(&local_secrets)?));
         }
         self.commit(queue.changes)?;
         waiting.drain(..callers).for_each(|done| done(Ok(())));
+
         if let Some((entries, mut next)) = next {
             let caught_up = self.catch_up(&mut next, entries, &local_secrets);
             match caught_up {
                 Ok(()) => self.switch_to(next)?,
+                // This removes its files. The current generation stays in use.
                 Err(_) => drop(next),
             }
             waiting.drain(..).for_each(|done| done(caught_up.clone()));
         }
         Ok(true)
+    }
+
+    /// Flushes a written mark after [`MARK_FLUSH_DELAY`], or at once if the store is stopping.
+    fn sync_mark_if_due(&mut self, is_running: bool) -> Result<(), StoreError> {
+        let Some(written_at) = self.mark_written_at else { return Ok(()) };
+        if !is_running || written_at.elapsed() >= MARK_FLUSH_DELAY {
+            self.mark_written_at = None;
+            self.log.mark.0.sync()?;
+        }
+        Ok(())
     }
 
     fn commit(&mut self, mut changes: Vec<LogChange>) -> Result<(), StoreError> {

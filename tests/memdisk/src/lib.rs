@@ -72,9 +72,14 @@ impl NameChange {
     }
 }
 
-/// Avoids `Vec::resize`, which is slow in a build without optimisation.
+/// Extends `image` with zeros to at least `len` bytes. Avoids `Vec::resize`, which is slow in a
+/// build without optimisation.
+fn grow_to(image: &mut Vec<u8>, len: usize) {
+    image.extend_from_slice(&vec![0; len.saturating_sub(image.len())]);
+}
+
 fn write_at(image: &mut Vec<u8>, at: usize, bytes: &[u8]) {
-    image.extend_from_slice(&vec![0; (at + bytes.len()).saturating_sub(image.len())]);
+    grow_to(image, at + bytes.len());
     image[at..][..bytes.len()].copy_from_slice(bytes);
 }
 
@@ -279,7 +284,8 @@ impl DiskFile for MemFile {
     fn reserve(&self, size: u64) {
         let mut content = self.content.lock();
         let end = (content.live.len() + 2 * SECTOR).min(size as usize);
-        write_at(&mut content.live, end, &[]);
+        grow_to(&mut content.live, end);
+        // An empty write at `end` makes the next flush extend the flushed image, too.
         content.unflushed.push((end, Vec::new()));
     }
 }

@@ -22,6 +22,13 @@ const HEADER: &str = "header";
 const MAGIC: &[u8] = b"redb\x1a\x0a\xa9\x0d\x0a";
 const CACHE_BYTES: usize = 8 << 20;
 
+/// Whether redb verifies the checksums of all pages when it opens a file.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub(super) enum Checksums {
+    Verify,
+    Skip,
+}
+
 pub(super) struct LegacyDatabase {
     db: Database,
     /// The path, for messages.
@@ -29,10 +36,13 @@ pub(super) struct LegacyDatabase {
 }
 
 impl LegacyDatabase {
-    /// With `check`, redb verifies the checksums of all pages.
-    pub(super) fn open(disk: &dyn Disk, file: &str, check: bool) -> Result<Self, StoreError> {
+    pub(super) fn open(
+        disk: &dyn Disk,
+        file: &str,
+        checksums: Checksums,
+    ) -> Result<Self, StoreError> {
         let name = disk.name(file);
-        let file = disk.open(file, false).map_err(|e| StoreError::io("open", &name, &e))?;
+        let file = disk.open_existing(file).map_err(|e| StoreError::io("open", &name, &e))?;
         let size = file.size().map_err(|e| StoreError::io("read", &name, &e))?;
         if size < MAGIC.len() as u64 {
             return Err(StoreError::damaged(&name, format!("it has only {size} bytes")));
@@ -45,7 +55,7 @@ impl LegacyDatabase {
         let content = Content { file: Some(file), in_file: size, size, writes: Vec::new() };
         let db = Database::builder()
             .set_cache_size(CACHE_BYTES)
-            .set_check_integrity_on_open(check)
+            .set_check_integrity_on_open(checksums == Checksums::Verify)
             .create_with_backend(Overlay(Arc::new(Mutex::new(content))));
         Ok(Self { db: db.map_err(|e| redb_error(&name, e))?, name })
     }

@@ -14,7 +14,7 @@ pub(super) use reader::migrate;
 use super::disk::Disk;
 use super::names::{self, FileKind};
 use super::{FORMAT, PreparedGeneration, SealedStore, StoreError};
-use database::{LegacyDatabase, catch_redb_panic};
+use database::{Checksums, LegacyDatabase, catch_redb_panic};
 
 const STORE: &str = "store.redb";
 const MARK: &str = "store.mark";
@@ -31,12 +31,37 @@ fn contains(names: &[String], file: &str) -> bool {
 
 /// Whether a directory with these names has, or had, an old store or a notice.
 pub(super) fn is_present(names: &[String]) -> bool {
-    contains(names, STORE) || contains(names, MARK) && !contains(names, UNFINISHED)
+    // A mark beside an unfinished store is only the leftover of an interrupted creation.
+    let had_store = contains(names, MARK) && !contains(names, UNFINISHED);
+    contains(names, STORE) || had_store
 }
 
-/// The header of the store, if it has format 1. Completes a migration that was interrupted after the
-/// notice was installed.
+/// The store in a directory, as far as the migration is concerned.
+enum Layout {
+    /// A store of format 1, with its header.
+    Legacy(Box<SealedStore>),
+    /// The notice is installed, but the first snapshot still has its temporary name.
+    InterruptedInstall,
+    /// A store of the current format, or no store.
+    NothingToMigrate,
+}
+
+/// Completes a migration that was interrupted after the notice was installed. Returns the header of
+/// the store if it still has format 1.
 pub(super) fn recover_and_find(disk: &dyn Disk) -> Result<Option<SealedStore>, StoreError> {
+    match detect_layout(disk)? {
+        Layout::Legacy(header) => Ok(Some(*header)),
+        Layout::InterruptedInstall => {
+            disk.sync_with_context()?;
+            finish_install(disk)?;
+            Ok(None)
+        }
+        Layout::NothingToMigrate => Ok(None),
+    }
+}
+
+/// Inspects the directory without changing it.
+fn detect_layout(disk: &dyn Disk) -> Result<Layout, StoreError> {
     let names = disk.names()?;
     let missing =
         |file, other| StoreError::Missing { file: disk.name(file), other: disk.name(other) };
@@ -46,20 +71,28 @@ pub(super) fn recover_and_find(disk: &dyn Disk) -> Result<Option<SealedStore>, S
         {
             return Err(StoreError::TwoStores { old: disk.name(STORE), new: disk.name(file) });
         }
-        return Ok(None);
+        return Ok(Layout::NothingToMigrate);
     }
+
     if !contains(&names, STORE) {
-        return if is_present(&names) { Err(missing(STORE, MARK)) } else { Ok(None) };
+        if is_present(&names) {
+            return Err(missing(STORE, MARK));
+        }
+        return Ok(Layout::NothingToMigrate);
     }
+
     let header = header(disk, STORE)?;
     if header.format < FORMAT {
-        return if contains(&names, MARK) { Ok(Some(header)) } else { Err(missing(MARK, STORE)) };
+        if !contains(&names, MARK) {
+            return Err(missing(MARK, STORE));
+        }
+        return Ok(Layout::Legacy(Box::new(header)));
     }
+
     if !contains(&names, &names::unfinished(1)) {
         return Err(missing("snapshot-N", STORE));
     }
-    disk.sync_with_context()?;
-    finish_install(disk).map(|()| None)
+    Ok(Layout::InterruptedInstall)
 }
 
 /// The header of a complete rewrite that never replaced the old store.
@@ -68,7 +101,9 @@ pub(super) fn abandoned_rewrite(disk: &dyn Disk) -> Option<SealedStore> {
 }
 
 fn header(disk: &dyn Disk, file: &str) -> Result<SealedStore, StoreError> {
-    catch_redb_panic(&disk.name(file), || LegacyDatabase::open(disk, file, false)?.header())
+    catch_redb_panic(&disk.name(file), || {
+        LegacyDatabase::open(disk, file, Checksums::Skip)?.header()
+    })
 }
 
 impl PreparedGeneration {
@@ -86,7 +121,7 @@ fn write_notice(disk: &dyn Disk) -> Result<(), StoreError> {
         disk.remove_with_context(NOTICE)?;
     }
     let written = database::notice().and_then(|notice| {
-        let file = disk.open(NOTICE, true)?;
+        let file = disk.create_new(NOTICE)?;
         file.write(0, &notice)?;
         file.sync()
     });

@@ -3,7 +3,7 @@
 //! Invariant: a store that passes has exactly the rows of its last commit, and no acknowledged
 //! commit is missing. Every other store is refused, and stays as it is.
 use super::cipher::LegacyCipher;
-use super::database::{LegacyDatabase, Table, catch_redb_panic};
+use super::database::{Checksums, LegacyDatabase, Table, catch_redb_panic};
 use super::{MARK, NEXT_MARK, STORE};
 use crate::generation_key::{GenerationKey, LocalSecrets, locked_copy};
 use crate::keys::Kek;
@@ -64,7 +64,7 @@ fn copy(
     kek: &Kek,
     load: RowLoader<'_>,
 ) -> Result<PreparedGeneration, StoreError> {
-    let db = LegacyDatabase::open(&**disk, STORE, true)?;
+    let db = LegacyDatabase::open(&**disk, STORE, Checksums::Verify)?;
     let header = db.header()?;
     let cipher =
         LegacyCipher { dek: header.unwrap_key(kek, &db.name)?, identity: header.identity.aad() };
@@ -97,7 +97,7 @@ fn copy(
 fn read_mark(disk: &dyn Disk, file: &str, cipher: &LegacyCipher) -> Result<u64, StoreError> {
     let name = disk.name(file);
     let read_error = |error| StoreError::io("read", &name, &error);
-    let file = disk.open(file, false).map_err(read_error)?;
+    let file = disk.open_existing(file).map_err(read_error)?;
     let mut bytes = vec![0; file.size().map_err(read_error)?.min(512) as usize];
     file.read(0, &mut bytes).map_err(read_error)?;
     cipher
