@@ -71,10 +71,12 @@ impl dyn Disk + '_ {
         self.list().map_err(|e| StoreError::io("read", &self.dir(), &e))
     }
 
+    /// As [`Disk::sync`], with the path in the error.
     pub(super) fn sync_with_context(&self) -> Result<(), StoreError> {
         self.sync().map_err(|e| StoreError::io("sync", &self.dir(), &e))
     }
 
+    /// As [`Disk::remove`], with the path in the error.
     pub(super) fn remove_with_context(&self, file: &str) -> Result<(), StoreError> {
         self.remove(file).map_err(|e| StoreError::io("remove", &self.name(file), &e))
     }

@@ -6,8 +6,8 @@ use parking_lot::Mutex;
 /// A commit that takes this long is slow. A healthy disk needs a few milliseconds, and a busy hard disk
 /// a tenth of a second. After two seconds, the leader no longer counts on the manager.
 const SLOW_COMMIT_DELAY: Duration = Duration::from_secs(1);
-/// So many commits in a row have to be slow. A single one may have had much to write, or may have
-/// waited for a backup of the machine.
+/// The number of consecutive slow commits after which the disk counts as slow. A single commit may
+/// have had much to write, or may have waited for a backup of the machine.
 const MIN_SLOW_COMMITS: u32 = 3;
 /// A commit that is not done after this time counts as several slow ones.
 const STUCK_COMMIT_TIMEOUT: Duration = Duration::from_secs(5);

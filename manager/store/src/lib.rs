@@ -104,6 +104,7 @@ struct Memory {
     log: log_index::LogIndex,
     log_file: Arc<frames::FrameFile>,
     log_size: u64,
+    /// See [`LogBounds::compacted`].
     compacted: Option<LogPosition>,
     /// Unlike the other fields, only what is on disk.
     vote: Option<Vec<u8>>,
@@ -142,10 +143,10 @@ impl Memory {
 /// Where the log begins and ends.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct LogBounds {
-    /// The last entry that was purged.
+    /// The last entry that [`Store::purge`] has hidden from readers. It may still be on disk.
     pub purged: Option<LogPosition>,
-    /// The last entry that this generation has left out. Such entries can be read until they are
-    /// purged, but not after a restart.
+    /// The last entry that was not copied to the log file of this generation. Such entries can be
+    /// read until they are purged, but not after a restart.
     pub compacted: Option<LogPosition>,
     /// The last entry, or the last purged entry if the log is empty.
     pub last: Option<LogPosition>,
@@ -379,6 +380,7 @@ impl Store {
         drop(self.shared.generation_lock.lock().await);
     }
 
+    /// Applies `change` to the memory with `in_memory`, and queues it for the log.
     fn enqueue_change(
         &self,
         change: LogChange,
@@ -392,6 +394,8 @@ impl Store {
         });
     }
 
+    /// Runs `work` under the lock, and wakes the writer, which calls `done` after its next commit.
+    /// If the store is not running or `work` fails, `done` gets the error at once.
     fn enqueue(&self, done: OnWritten, work: impl FnOnce(&mut Memory) -> Result<(), StoreError>) {
         let mut memory = self.shared.lock();
         let queued = memory.disk().and_then(|_| work(&mut memory));

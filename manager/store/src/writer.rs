@@ -70,6 +70,7 @@ impl StoreWriter {
         false
     }
 
+    /// Commits the queue, and switches to the next generation if one is ready.
     /// After an error, `waiting` has the callers that got no answer.
     fn try_step(&mut self, waiting: &mut Vec<OnWritten>) -> Result<bool, StoreError> {
         let mut memory = self.shared.lock();

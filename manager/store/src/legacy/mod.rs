@@ -131,12 +131,14 @@ fn write_notice(disk: &dyn Disk) -> Result<(), StoreError> {
     })
 }
 
-/// Makes the complete first generation the store.
+/// Renames the notice to `store.redb`. This is the commit point: from then on, the first generation
+/// is the store.
 fn install_notice(disk: &dyn Disk) -> Result<(), StoreError> {
     disk.rename_durably(NOTICE, STORE)?;
     finish_install(disk)
 }
 
+/// Removes the remaining files of format 1, and gives the first snapshot its final name.
 fn finish_install(disk: &dyn Disk) -> Result<(), StoreError> {
     let names = disk.names()?;
     for file in LEFTOVERS.into_iter().chain([NEXT_STORE, NEXT_MARK]) {
