@@ -89,12 +89,14 @@ pub async fn run(config: ManagerConfig) -> Result<(), StartError> {
     let mut int = listen_for(SignalKind::interrupt())?;
     tokio::spawn(ignore_sighup(listen_for(SignalKind::hangup())?));
     config.check()?;
+
     let metrics_server = MetricsServer::start(config.metrics.clone());
     let unlocked = tokio::select! {
-        unlocked = locked::wait_for_unlock(&config, &metrics_server) => unlocked?,
-        _ = term.recv() => return Ok(()),
-        _ = int.recv() => return Ok(()),
+            unlocked = locked::wait_for_unlock(&config, &metrics_server) => unlocked?,
+            _ = term.recv() => return Ok(()),
+            _ = int.recv() => return Ok(()),
     };
+
     let marker = config.data_dir.join(REMOVED_MARKER);
     // An operator starts this manager again, so it may be a member after all.
     let _ = fs::remove_file(&marker);
@@ -110,23 +112,14 @@ pub async fn run(config: ManagerConfig) -> Result<(), StartError> {
     // In Kubernetes, a manager without a store may wait forever, and nothing is lost if it exits.
     let may_wait = config.kubernetes.is_some() && !Store::exists(&config.data_dir);
     let started = tokio::select! {
-        started = start_unlocked(config, unlocked, metrics_server) => started,
-        () = signalled.clone(), if may_wait => return Ok(()),
+            started = start_unlocked(config, unlocked, metrics_server) => started,
+            () = signalled.clone(), if may_wait => return Ok(()),
     };
     let result = match started {
-        Ok(running) => {
-            let stop = running.stopper();
-            let signalled = signalled.clone();
-            let stopping = tokio::spawn(async move {
-                signalled.await;
-                stop.send_replace(true);
-            });
-            let result = running.wait().await;
-            stopping.abort();
-            result
-        }
+        Ok(running) => serve_until(running, signalled.clone()).await,
         Err(error) => Err(error),
     };
+
     if let Err(reason @ (StartError::AheadOfCluster(_) | StartError::Duplicate { .. })) = result {
         // After an exit, systemd would start this manager again and again, and operators would only
         // see that nobody answers.
@@ -141,6 +134,21 @@ pub async fn run(config: ManagerConfig) -> Result<(), StartError> {
     {
         tracing::warn!(%error, file = %marker.display(), "systemd may start this removed manager again");
     }
+    result
+}
+
+/// Waits until the manager has stopped, and stops it when `signalled` completes.
+async fn serve_until(
+    running: RunningManager,
+    signalled: impl Future<Output = ()> + Send + 'static,
+) -> Result<(), StartError> {
+    let stop = running.stopper();
+    let stopping = tokio::spawn(async move {
+        signalled.await;
+        stop.send_replace(true);
+    });
+    let result = running.wait().await;
+    stopping.abort();
     result
 }
 
@@ -204,6 +212,7 @@ async fn start_unlocked(
         opened.audit.close()?;
         return Err(copy);
     }
+
     let socket = OperatorSocket::bind(&config.socket)?;
     let replica = opened.replica.clone();
     let failed = opened.failed.clone();
@@ -216,6 +225,7 @@ async fn start_unlocked(
         requests: new_request_durations(),
     };
     metrics_server.set_report(ServingReport::new(manager.clone(), services.requests.clone()));
+
     let (stop, stopped) = watch::channel(false);
     let tasks = spawn_background_tasks(&manager, &replica, &config, by_program, is_untested);
     let (close_socket, socket_closing) = watch::channel(false);
@@ -229,6 +239,7 @@ async fn start_unlocked(
             .await
             .map_err(|e| StartError::serve("the operator socket", e))
     });
+
     tracing::info!(%address, socket = %config.socket.display(), cluster = %manager.own.cluster,
         manager = %manager.own.manager, "ready");
     let supervisor = Supervisor {
@@ -332,21 +343,22 @@ struct Supervisor {
 impl Supervisor {
     async fn run(mut self) -> Result<(), StartError> {
         let result = tokio::select! {
-            () = wait_for_stop(self.stopped.clone()) => Ok(()),
-            reason = wait_for_reason(&mut self.failed) => Err(if self.replica.is_ahead() {
-                StartError::AheadOfCluster(reason)
-            } else {
-                StartError::Failed(reason)
-            }),
-            reason = wait_for_removal(self.manager.own.member, self.replica.clone()) => Err(StartError::Removed {
-                manager: self.manager.own.manager.to_string(),
-                why: reason,
-            }),
-            listener = self.listeners.join_next() => match listener {
-                Some(Ok(Err(error))) => Err(error),
-                _ => Err(StartError::Failed("a listener stopped unexpectedly".to_owned())),
-            },
+                    () = wait_for_stop(self.stopped.clone()) => Ok(()),
+                    reason = wait_for_reason(&mut self.failed) => Err(if self.replica.is_ahead() {
+                        StartError::AheadOfCluster(reason)
+                    } else {
+                        StartError::Failed(reason)
+                    }),
+                    reason = wait_for_removal(self.manager.own.member, self.replica.clone()) => Err(StartError::Removed {
+                        manager: self.manager.own.manager.to_string(),
+                        why: reason,
+                    }),
+                    listener = self.listeners.join_next() => match listener {
+                        Some(Ok(Err(error))) => Err(error),
+                        _ => Err(StartError::Failed("a listener stopped unexpectedly".to_owned())),
+                    },
         };
+
         // From now on, health checks send requests to other managers.
         drop(self.metrics_server);
         if result.is_ok() {
@@ -362,6 +374,7 @@ impl Supervisor {
                 Err(reason) => tracing::debug!(why = reason, "did not transfer leadership"),
             }
         }
+
         // The port closes last: operators' calls in flight may need other managers, which may call
         // back on the port. Calls that outlast the timeout are aborted.
         self.close_socket.send_replace(true);
@@ -372,6 +385,7 @@ impl Supervisor {
         let _ = timeout(SHUTDOWN_TIMEOUT, self.listeners.join_next()).await;
         self.listeners.shutdown().await;
         self.tasks.shutdown().await;
+
         let replica = self.replica.shutdown().await;
         let audit = self.manager.audit.close();
         match result.and(replica.map_err(StartError::Store)) {

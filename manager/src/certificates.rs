@@ -160,7 +160,7 @@ impl Search {
             public_key: certificate.public_key().raw.to_vec(),
             // Old roots have no extensions.
             is_ca: certificate.is_ca()
-                || certificate.extensions().is_empty() && certificate.version().0 == 0,
+                || (certificate.extensions().is_empty() && certificate.version().0 == 0),
             is_self_signed: certificate.subject().as_raw() == certificate.issuer().as_raw(),
         });
         Some(bytes.len() - rest.len())

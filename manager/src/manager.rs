@@ -51,6 +51,11 @@ const REMOVED_CALLER_TIMEOUT: Duration = Duration::from_secs(1);
 /// How long a request that also answers without a quorum waits for the leader.
 const BRIEF_TIMEOUT: Duration = Duration::from_secs(3);
 
+/// The first cluster level at which a command may carry the login uid of a local operator.
+const LOGIN_UID_LEVEL: u32 = 2;
+
+const MAX_CONCURRENT_AUDIT_SCANS: usize = 2;
+
 #[derive(Debug, Clone)]
 pub struct OwnIdentity {
     pub cluster: ClusterId,
@@ -148,7 +153,7 @@ impl Manager {
             input_key,
             sessions: NodeSessions::default(),
             poller: NodePoller::default(),
-            audit_scans: tokio::sync::Semaphore::new(2),
+            audit_scans: tokio::sync::Semaphore::new(MAX_CONCURRENT_AUDIT_SCANS),
             rotators: RotatorReports::default(),
             gate: AuthorizationGate::new(replica.clone(), audit.clone()),
             audit,
@@ -194,7 +199,7 @@ impl Manager {
     ) -> Result<AppliedCommand, CommandRefusal> {
         let mut actor = by.actor().clone();
         if let Actor::Local { login_uid: login_uid @ Some(_), .. } = &mut actor
-            && self.replica.read(State::level) < 2
+            && self.replica.read(State::level) < LOGIN_UID_LEVEL
         {
             *login_uid = None;
         }
@@ -370,7 +375,8 @@ impl Manager {
             let call = |mut client: PeerClient<Channel>| async move {
                 client.progress(v1::ProgressRequest {}).await
             };
-            let leader_changed = |now: &RaftStatus| now.leader.is_some_and(|now| now != leader);
+            let leader_changed =
+                |status: &RaftStatus| status.leader.is_some_and(|current| current != leader);
             tokio::select! {
                 reply = self.peers().request(leader, &peer, call) => break reply?,
                 // If another manager leads now, do not wait for the previous leader's answer.
@@ -558,7 +564,9 @@ impl Manager {
     /// Sets the status of database maintenance. Returns whether it has changed.
     pub(crate) fn set_store_work(&self, text: String) -> bool {
         let mut work = self.store_work.lock();
-        std::mem::replace(&mut *work, text) != *work
+        let changed = *work != text;
+        *work = text;
+        changed
     }
 
     /// The status of database maintenance or, when idle, any database error.
@@ -674,7 +682,8 @@ impl Manager {
     }
 
     async fn fan_out(self: Arc<Self>, mut changes: Receiver<StateChange>) {
-        self.drop_keys_and_wake_work(false);
+        self.drop_stale_keys();
+        self.work_due.send_replace(());
         loop {
             match changes.recv().await {
                 Ok(change) => self.handle_change(&change),
@@ -683,26 +692,30 @@ impl Manager {
                     let revision = self.replica.read(State::revision);
                     self.sessions.applied(revision, Selection::All);
                     self.disconnect_removed_callers();
-                    self.drop_keys_and_wake_work(false);
+                    self.drop_stale_keys();
+                    self.work_due.send_replace(());
                 }
                 Err(RecvError::Closed) => return,
             }
         }
     }
 
-    /// Removes the keys from memory that the replicated state no longer has, and wakes the background
-    /// work. A change of secrets matters to that work only if an old value key may be unused now.
-    fn drop_keys_and_wake_work(&self, only_secrets: bool) {
-        let key_count = self.replica.read(|state| {
-            let cluster = state.cluster()?;
+    /// Removes the value keys from memory that the replicated state no longer has. Returns how many
+    /// keys the state has.
+    fn drop_stale_keys(&self) -> usize {
+        self.replica.read(|state| {
+            let Some(cluster) = state.cluster() else { return 0 };
             self.keyring.sync_epochs(cluster);
-            Some(cluster.keyring.len())
-        });
-        self.work_due.send_if_modified(|()| !only_secrets || key_count > Some(1));
+            cluster.keyring.len()
+        })
     }
 
     fn handle_change(&self, change: &StateChange) {
-        self.drop_keys_and_wake_work(change.only_secrets);
+        let key_count = self.drop_stale_keys();
+        // A change of secrets matters to background work only if an old value key may be unused now.
+        if !change.only_secrets || key_count > 1 {
+            self.work_due.send_replace(());
+        }
         if change.callers_changed {
             self.disconnect_removed_callers();
         }

@@ -476,8 +476,9 @@ impl RemoteDelivery {
                         "a manager does not tell how far its nodes are"
                     );
                 }
-                sender
-                    .send_modify(|reports| drop(reports.insert(member, ManagerReport::default())));
+                sender.send_modify(|reports| {
+                    reports.insert(member, ManagerReport::default());
+                });
             });
         }
         Self {
@@ -536,7 +537,9 @@ async fn watch_peer(
             ids.into_iter().filter_map(move |id| Some((id.parse().ok()?, has)))
         };
         let nodes = parse(reply.delivered, true).chain(parse(reply.waiting, false)).collect();
-        sender.send_modify(|reports| drop(reports.insert(member, ManagerReport { nodes })));
+        sender.send_modify(|reports| {
+            reports.insert(member, ManagerReport { nodes });
+        });
     }
     Ok(())
 }

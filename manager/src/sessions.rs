@@ -175,7 +175,7 @@ impl Default for NodeSessions {
     fn default() -> Self {
         let started_at = Instant::now();
         let table = Mutex::default();
-        let changed = watch::channel(0).0;
+        let (changed, _) = watch::channel(0);
         Self { shared: Arc::new(SharedSessions { started_at, table, changed }) }
     }
 }
@@ -280,11 +280,8 @@ impl NodeSessions {
     pub fn duplicate_address(&self, node: NodeId, run: u64, suspected: bool) -> Option<String> {
         let table = self.table();
         let session = table.sessions.get(&node)?;
-        let is_present = session.stream.is_some()
-            || suspected
-                && session
-                    .disconnected_at
-                    .is_some_and(|disconnected_at| disconnected_at.elapsed() < TAKEOVER_DELAY);
+        let left_recently = session.disconnected_at.is_some_and(|at| at.elapsed() < TAKEOVER_DELAY);
+        let is_present = session.stream.is_some() || (suspected && left_recently);
         let is_other = session.peer.run != 0 && session.peer.run != run;
         (is_present && is_other).then(|| session.peer.address.clone())
     }

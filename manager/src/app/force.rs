@@ -56,6 +56,7 @@ pub(super) async fn force_new_cluster(
         );
         return Ok(());
     }
+
     let reachable = reachable(&others).await;
     if !is_alone && let Health::Healthy | Health::Degraded { .. } = health(&offline, &reachable) {
         let addresses: Vec<&str> = reachable.iter().map(|(_, address)| address.as_str()).collect();
@@ -63,6 +64,7 @@ pub(super) async fn force_new_cluster(
             format!("{} can still be reached, so a majority may still exist", addresses.join(", "));
         return Err(refused(reason));
     }
+
     let actor: Actor = process_actor();
     let command = Command::ForceNewCluster { member: id };
     let envelope = Envelope { at: clock::now(), actor: actor.clone(), via: id, command };
@@ -70,6 +72,7 @@ pub(super) async fn force_new_cluster(
         audit.refused(&actor, "cluster.force-new", &reason.to_string());
         refused(reason.to_string())
     })?;
+
     if missing > 0 {
         tracing::warn!(
             "--force-new-cluster: this folder lacks its last {missing} commits, as a copy of a running manager's does. \
@@ -87,9 +90,9 @@ pub(super) async fn force_new_cluster(
 
 /// The other managers that accept a connection.
 async fn reachable(others: &[(u64, String)]) -> Vec<(u64, String)> {
-    let probe = |other: (u64, String)| async move {
-        let connected = timeout(CONNECT_TIMEOUT, TcpStream::connect(other.1.clone())).await;
-        matches!(connected, Ok(Ok(_))).then_some(other)
+    let probe = |(id, address): (u64, String)| async move {
+        let connected = timeout(CONNECT_TIMEOUT, TcpStream::connect(address.clone())).await;
+        matches!(connected, Ok(Ok(_))).then_some((id, address))
     };
     join_all(others.iter().cloned().map(probe)).await.into_iter().flatten().collect()
 }

@@ -76,6 +76,7 @@ pub(super) async fn open(
             "this manager has no data, so name another one in manager.recoverFrom".to_owned();
         return Err(StartError::NotForced { dir: config.data_dir.display().to_string(), reason });
     }
+
     let (kek, audit) = unlocked.unzip();
     let kek = load_or_create_kek(config, kek)?;
     let audit = match audit {
@@ -90,6 +91,7 @@ pub(super) async fn open(
     if config.force_new_cluster {
         force::force_new_cluster(&config.data_dir, &kek, audit.clone()).await?;
     }
+
     let (stopping, failed) = watch::channel(None);
     let peers = Peers::default();
     let replica = RaftHandle::start(
@@ -109,6 +111,7 @@ pub(super) async fn open(
     .await?;
     let noted = replica.read(|state| audit::last_checkpoint(state, replica.identity().member));
     audit.begin(replica.identity().clone(), noted);
+
     let mut failure = failed.clone();
     let established = tokio::select! {
         reason = super::wait_for_reason(&mut failure) => Err(StartError::Failed(reason)),
@@ -154,6 +157,7 @@ fn load_or_create_kek(config: &ManagerConfig, unlocked: Option<Kek>) -> Result<K
         }
         Err(error) => return Err(dir_error("read", dir, error)),
     }
+
     let key_file = KeyFile::new(file.clone());
     let current = if Store::exists(dir) { Some(Store::read_header(dir)?) } else { None };
     // An interrupted key rotation may have left an unused generation. Destroy its key now, because
@@ -164,6 +168,7 @@ fn load_or_create_kek(config: &ManagerConfig, unlocked: Option<Kek>) -> Result<K
     {
         tracing::warn!(%error, "the next key file was used for an abandoned store and cannot be erased; replace it");
     }
+
     if let Some(kek) = unlocked {
         return Ok(kek);
     }
@@ -239,6 +244,7 @@ async fn establish_identity(
         replica
             .read(|state| warn_if_token_is_foreign(state.cluster(), join_config, &config.data_dir));
     }
+
     if let Some(JoinOutcome { pair, credentials, .. }) = joined {
         store_member_key(replica, &pair).await?;
         store_certificate(replica, &credentials.identity, &credentials.roots).await?;
@@ -261,6 +267,7 @@ async fn establish_identity(
     if !is_initialized && credentials.is_none() && !config.may_create() {
         return Err(half_initialised(config));
     }
+
     let pair = load_or_create_member_key(replica).await?;
     let seal_key = *pair.public().as_bytes();
     let keyring = Keyring::new(MemberKey::new(own.member, pair));
@@ -310,13 +317,17 @@ async fn bootstrap(
 ) -> Result<(), StartError> {
     let peer = Peer { address: own.address.clone(), name: own.manager.to_string() };
     replica.bootstrap(peer).await.map_err(unavailable)?;
-    if replica.status().members.iter().any(|(id, (_, votes))| *votes && *id != own.member) {
+    let has_other_voter =
+        replica.status().members.iter().any(|(id, (_, is_voter))| *is_voter && *id != own.member);
+    if has_other_voter {
         return Ok(());
     }
     if !replica.wait_leader(LEADER_TIMEOUT).await {
         return Err(StartError::system("lead the cluster", "no leader was elected in time"));
     }
-    if replica.read_latest(|state| state.cluster().is_some()).await.map_err(unavailable)? {
+    let cluster_exists =
+        replica.read_latest(|state| state.cluster().is_some()).await.map_err(unavailable)?;
+    if cluster_exists {
         return Ok(());
     }
     if !config.may_create() {
@@ -362,10 +373,10 @@ fn unavailable(error: ProposeError) -> StartError {
 }
 
 fn default_advertise_address(bound: SocketAddr) -> String {
-    if !bound.ip().is_unspecified() {
-        bound.to_string()
-    } else {
+    if bound.ip().is_unspecified() {
         format!("{}:{}", own_hostname(), bound.port())
+    } else {
+        bound.to_string()
     }
 }
 
@@ -474,36 +485,37 @@ pub(super) async fn announce_address(replica: RaftHandle, own: OwnIdentity) {
         // This manager's copy of the state may still have an old address, so catch up first.
         let caught_up = matches!(timeout(CATCH_UP_TIMEOUT, replica.catch_up()).await, Ok(Ok(())));
         // A manager that has just joined may not have the cluster's state yet.
-        if let Some(recorded) = recorded_address(&replica, own.member) {
-            let moved = recorded != own.address;
-            if caught_up && !moved {
-                return;
-            }
-            let address = Some((own.member, own.address.clone()));
-            let command = Command::ChangeCluster(ClusterChange { address, ..Default::default() });
-            let proposed = if caught_up {
-                propose(&replica, &own, command).await.map_err(|error| error.to_string())
-            } else {
-                // This manager hears from no leader. The leader may still be calling this manager's
-                // old address. So propose the command to the leader that other managers name.
-                replica
-                    .propose_to_reported_leader(own_envelope(&own, command))
-                    .await
-                    .map_err(|error| error.to_string())
-            };
-            match proposed {
-                Ok(()) if caught_up => continue,
-                Ok(()) => {
-                    tokio::time::sleep(REPEAT_DELAY).await;
-                    continue;
-                }
-                Err(error) if moved => {
+        let Some(recorded) = recorded_address(&replica, own.member) else {
+            tokio::time::sleep(RETRY_DELAY).await;
+            continue;
+        };
+        let moved = recorded != own.address;
+        if caught_up && !moved {
+            return;
+        }
+
+        let address = Some((own.member, own.address.clone()));
+        let command = Command::ChangeCluster(ClusterChange { address, ..Default::default() });
+        let proposed = if caught_up {
+            propose(&replica, &own, command).await.map_err(|error| error.to_string())
+        } else {
+            // This manager hears from no leader. The leader may still be calling this manager's
+            // old address. So propose the command to the leader that other managers name.
+            replica
+                .propose_to_reported_leader(own_envelope(&own, command))
+                .await
+                .map_err(|error| error.to_string())
+        };
+        match proposed {
+            Ok(()) if caught_up => continue,
+            Ok(()) => tokio::time::sleep(REPEAT_DELAY).await,
+            Err(error) => {
+                if moved {
                     tracing::warn!(%error, "cannot tell the cluster this manager's address yet");
                 }
-                _ => {}
+                tokio::time::sleep(RETRY_DELAY).await;
             }
         }
-        tokio::time::sleep(RETRY_DELAY).await;
     }
 }
 

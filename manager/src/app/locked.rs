@@ -21,8 +21,9 @@ use crate::unlock::WrappedKeys;
 /// How long the unlock program may run before the manager reports itself locked. Otherwise, scripts
 /// that act on the first answer would see a locked manager that unlocks itself a moment later.
 const HEAD_START_DELAY: Duration = Duration::from_secs(5);
-/// The initial and the maximum backoff after the unlock program fails.
-const RETRY_DELAYS: [Duration; 2] = [Duration::from_millis(500), Duration::from_secs(5)];
+/// The backoff after the unlock program fails.
+const MIN_RETRY_DELAY: Duration = Duration::from_millis(500);
+const MAX_RETRY_DELAY: Duration = Duration::from_secs(5);
 
 pub(super) struct UnlockedStore {
     pub(super) kek: Kek,
@@ -87,7 +88,7 @@ async fn unlock_by_operator(
 /// Calls the program until it returns the key with this number.
 async fn auto_unlock(wrapped: &WrappedKeys, number: u64, api: &LockedApi) {
     let program = wrapped.program.to_string();
-    let [mut delay, max_delay] = RETRY_DELAYS;
+    let mut delay = MIN_RETRY_DELAY;
     api.set_program_error(format!("'{program} unwrap' has not answered yet"));
     loop {
         let reason = match wrapped.open(number).await {
@@ -99,10 +100,11 @@ async fn auto_unlock(wrapped: &WrappedKeys, number: u64, api: &LockedApi) {
             }
             Err(error) => error.to_string(),
         };
-        if api.set_program_error(reason.clone()) {
+        let is_new = api.set_program_error(reason.clone());
+        if is_new {
             tracing::warn!(why = reason, "the unlock program has failed, and is tried again");
         }
         tokio::time::sleep(delay).await;
-        delay = (delay * 2).min(max_delay);
+        delay = (delay * 2).min(MAX_RETRY_DELAY);
     }
 }

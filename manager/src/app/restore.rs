@@ -190,6 +190,7 @@ impl PreparedRestore {
         if let Some((key, cluster)) = autolock.zip(state.cluster()) {
             commands.extend(autolock_commands(&cluster.id, key, &member)?);
         }
+
         let mut at = LogPosition { term: keys.header.term + 1, index: keys.header.index };
         let mut records = Vec::new();
         for command in commands {
@@ -205,6 +206,7 @@ impl PreparedRestore {
                 .map_err(|reason| backup_error(BackupError::Damaged(reason)))?;
             records.extend(draft.map(|draft| draft.finish(&state, &envelope.command, &result)));
         }
+
         let Some(cluster) = state.cluster() else {
             return Err(backup_error(BackupError::Damaged("it has no cluster".to_owned())));
         };
