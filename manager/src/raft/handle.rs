@@ -201,9 +201,13 @@ impl RaftHandle {
         let command = LogCommand { envelope, proposal: new_proposal_id()? };
         let mut leader_retry = self.leader_retry();
         loop {
-            match self.propose_once(&command).await {
-                Err(ProposeError::NotLeader { .. }) if leader_retry.wait_for_retry().await => {}
-                done => return done,
+            let result = self.propose_once(&command).await;
+            if !matches!(result, Err(ProposeError::NotLeader { .. })) {
+                return result;
+            }
+            let may_retry = leader_retry.wait_for_retry().await;
+            if !may_retry {
+                return result;
             }
         }
     }
@@ -384,9 +388,12 @@ impl RaftHandle {
                 }
                 local => local.map(drop),
             };
-            match caught_up {
-                Err(ProposeError::NotLeader { .. }) if leader_retry.wait_for_retry().await => {}
-                done => return done,
+            if !matches!(caught_up, Err(ProposeError::NotLeader { .. })) {
+                return caught_up;
+            }
+            let may_retry = leader_retry.wait_for_retry().await;
+            if !may_retry {
+                return caught_up;
             }
         }
     }
@@ -398,8 +405,13 @@ impl RaftHandle {
             Ok(index) if index < before => {
                 return Err(ProposeError::Stopped { reason: self.stop_ahead() });
             }
-            Ok(index) if self.wait_applied(index, CATCH_UP_TIMEOUT).await => return Ok(()),
-            Ok(index) => tracing::debug!(leader, index, "this manager is behind the leader"),
+            Ok(index) => {
+                let is_applied = self.wait_applied(index, CATCH_UP_TIMEOUT).await;
+                if is_applied {
+                    return Ok(());
+                }
+                tracing::debug!(leader, index, "this manager is behind the leader");
+            }
             Err(error) => tracing::debug!(leader, %error, "cannot ask the leader for its index"),
         }
         Err(ProposeError::NotLeader { leader: Some((leader, peer)) })
@@ -489,6 +501,7 @@ impl RaftHandle {
                 None => "no other manager has a vote and can be reached".to_owned(),
             });
         };
+
         self.raft.trigger().transfer_leader(to).await.map_err(|fatal| fatal.to_string())?;
         let own = status.member;
         let has_new_leader = |metrics: &RaftMetrics<TypeConfig>| {

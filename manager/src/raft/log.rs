@@ -53,7 +53,10 @@ impl LogStore {
 /// Gives the store a job, and waits until the job's changes are on disk.
 pub(crate) async fn wait_durable(job: impl FnOnce(OnWritten)) -> Result<(), StoreError> {
     let (sender, receiver) = oneshot::channel();
-    job(Box::new(move |result| drop(sender.send(result))));
+    job(Box::new(move |result| {
+        // The caller may have stopped waiting.
+        let _ = sender.send(result);
+    }));
     receiver.await.unwrap_or(Err(StoreError::Stopped))
 }
 

@@ -14,7 +14,7 @@ use super::types::{
     Entry, EntryResult, LogCommand, LogId, SnapshotMeta, StoredMembership, TypeConfig, position,
 };
 use crate::codec::row_from_bytes;
-use crate::store::{RowLoader, Store, StoreError};
+use crate::store::{RowLoader, Store, StoreError, ignore_outcome};
 use futures::{Stream, TryStreamExt};
 use keyhole_evidence::audit::EventDraft;
 use keyhole_secmem::trim_heap;
@@ -71,7 +71,7 @@ impl StateMachine {
         let mut state = State::from_rows(last_index(&meta), rows);
         if let Some(last) = store.applied() {
             for_each_entry(&store, next_index(&meta)..=last, |entry| {
-                drop(apply_entry(&mut state, &mut meta, &entry))
+                apply_entry(&mut state, &mut meta, &entry);
             })?;
         }
         let mut machine = Self {
@@ -101,6 +101,7 @@ impl StateMachine {
             if let (Some(envelope), Some(draft), Some(result)) = (envelope, draft, &response) {
                 records.push(draft.finish(&self.shared.state(), &envelope.command, result));
             }
+
             if let Some(Ok(CommandEffects { rows, nodes, .. })) = &response {
                 self.digests.update(&self.shared.state(), rows.iter().copied());
                 if let Some(changed) = &mut tip.changed {
@@ -119,11 +120,20 @@ impl StateMachine {
             self.shared.digests().push(StateDigest { index, digest: self.digests.combined() });
             responses.push(response);
         }
+
         self.shared.observe(LogEvent::Applied(&records));
         tip.rows = self.digests.row_count();
         change.index = last_index(&tip.meta);
         drop(tip);
-        for ((entry, awaited), response) in entries.iter().zip(&responses) {
+
+        self.record_outcomes(entries, &responses);
+        self.shared.publish(change);
+        responses
+    }
+
+    /// Records the applied positions, with the results that Raft does not hand to a caller itself.
+    fn record_outcomes(&self, entries: &[(Entry, bool)], responses: &[EntryResult]) {
+        for ((entry, awaited), response) in entries.iter().zip(responses) {
             let outcome = match (command_in(entry), response) {
                 (Some(command), Some(result)) if !awaited && command.proposal != 0 => {
                     Some((command.proposal, result.clone()))
@@ -132,8 +142,6 @@ impl StateMachine {
             };
             self.shared.outcomes().applied(position(&entry.log_id), outcome);
         }
-        self.shared.publish(change);
-        responses
     }
 
     /// Applies the entries of the log up to index `last`, except those that the state already has.
@@ -141,7 +149,7 @@ impl StateMachine {
     pub(super) fn replay(&mut self, last: u64) -> io::Result<()> {
         let first = next_index(&self.shared.tip().meta);
         for_each_entry(&self.store.clone(), first..=last, |entry| {
-            drop(self.apply_all(&[(entry, false)]))
+            self.apply_all(&[(entry, false)]);
         })
     }
 
@@ -150,7 +158,7 @@ impl StateMachine {
         let mut meta = self.shared.tip().meta.clone();
         let mut state = self.shared.state().clone();
         for_each_entry(&self.store, next_index(&meta)..=u64::MAX, |old| {
-            drop(apply_entry(&mut state, &mut meta, &old))
+            apply_entry(&mut state, &mut meta, &old);
         })?;
         Ok(apply_entry(&mut state, &mut meta, entry))
     }
@@ -232,11 +240,11 @@ impl RaftStateMachine<TypeConfig> for StateMachine {
                 .unzip();
             let responses = self.apply_all(&entries);
             self.store.save_applied(*self.shared.applied().borrow());
-            if entries
+            let is_flush_due = entries
                 .iter()
-                .any(|(entry, _)| (entry.index() + 1).is_multiple_of(FLUSH_APPLIED_EVERY))
-            {
-                self.store.flush(Box::new(drop));
+                .any(|(entry, _)| (entry.index() + 1).is_multiple_of(FLUSH_APPLIED_EVERY));
+            if is_flush_due {
+                self.store.flush(ignore_outcome());
             }
             for (responder, response) in responders.into_iter().zip(responses) {
                 if let Some(responder) = responder {

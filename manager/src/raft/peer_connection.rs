@@ -41,10 +41,13 @@ const SILENCE_TIMEOUT: Duration = Duration::from_secs(1);
 /// single entry may be larger.
 pub(crate) const MAX_MESSAGE_BYTES: usize = 21 << 20;
 
-/// The largest encoded command, in bytes. It leaves room for the rest of a call. Below cluster
-/// level 3, another manager may accept only calls of 16 MiB.
+/// The first cluster level at which all managers accept [`MAX_MESSAGE_BYTES`]. Below it, another
+/// manager may accept only calls of 16 MiB.
+const LARGE_MESSAGES_LEVEL: u32 = 3;
+
+/// The largest encoded command, in bytes. It leaves room for the rest of a call.
 pub(super) const fn max_command_bytes(level: u32) -> usize {
-    if level < 3 { (16 << 20) - (4 << 10) } else { 20 << 20 }
+    if level < LARGE_MESSAGES_LEVEL { (16 << 20) - (4 << 10) } else { 20 << 20 }
 }
 
 /// Why there is no connection to another manager.

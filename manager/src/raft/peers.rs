@@ -116,7 +116,10 @@ impl PeerAcknowledgement {
         match at {
             // An old refusal that arrived late may have set `members_with_reverted_logs` by mistake. This answer
             // corrects the mistake.
-            Ok(index) if index >= self.index => (self.index, self.log_reverted) = (index, false),
+            Ok(index) if index >= self.index => {
+                self.index = index;
+                self.log_reverted = false;
+            }
             Ok(_) => {}
             Err(index) => self.log_reverted |= index <= self.index,
         }
@@ -153,10 +156,10 @@ impl Peers {
     }
 
     fn record_leader(&self, vote: &Vote) {
-        let reported = (vote.leader_id.term, vote.leader_id.voted_for);
+        let term = vote.leader_id.term;
         let mut leader = self.inner.leader.lock();
-        if vote.committed && leader.is_none_or(|known| known.0 < reported.0) {
-            *leader = Some(reported);
+        if vote.committed && leader.is_none_or(|(latest_term, _)| latest_term < term) {
+            *leader = Some((term, vote.leader_id.voted_for));
         }
     }
 
@@ -238,8 +241,9 @@ impl Peers {
             let answer = connection.call(expire_after(REQUEST_TIMEOUT), &call).await;
             self.drop_if_dead(&connection, &answer);
             match answer {
-                Err(PeerError::Status(status))
-                    if http2::never_sent(&status) && std::mem::take(&mut may_retry) => {}
+                Err(PeerError::Status(status)) if may_retry && http2::never_sent(&status) => {
+                    may_retry = false;
+                }
                 Err(PeerError::Status(status)) => return Err(status),
                 answer => return answer.map_err(unavailable),
             }
@@ -402,14 +406,15 @@ impl RaftPeer {
             Ok(SnapshotResponse::new(vote_in(vote)?))
         };
         let began = Instant::now();
-        let installed = self.call((self.lane, stalled), call, decode).await;
+        let installed = self.call(self.lane, stalled, call, decode).await;
         self.peers.stalls().record_call(self.target, CallKind::Replicate, began, installed.is_ok());
         installed
     }
 
     async fn call<R, T, F>(
         &self,
-        (lane, limit): (Lane, impl Future<Output = Duration>),
+        lane: Lane,
+        limit: impl Future<Output = Duration>,
         call: impl FnOnce(PeerClient<Channel>) -> F,
         decode: impl FnOnce(R) -> io::Result<T>,
     ) -> Result<T, RPCError<TypeConfig>>
@@ -456,11 +461,12 @@ impl RaftNetworkV2<TypeConfig> for RaftPeer {
             codec::append_reply_in(reply)
         };
         let began = Instant::now();
-        let reply = self.call((self.lane, expire_after(within)), call, decode).await;
+        let reply = self.call(self.lane, expire_after(within), call, decode).await;
         // An empty call that succeeds says nothing about large ones.
         if self.lane == Lane::Log && (has_entries || reply.is_err()) {
             self.peers.stalls().record_call(self.target, CallKind::Replicate, began, reply.is_ok());
         }
+
         let reply = reply?;
         let at = match &reply {
             AppendEntriesResponse::Success => Some(Ok(last)),
@@ -488,7 +494,7 @@ impl RaftNetworkV2<TypeConfig> for RaftPeer {
     ) -> Result<VoteResponse<TypeConfig>, RPCError<TypeConfig>> {
         let request = codec::vote_request_out(self.target, &rpc);
         let call = |mut client: PeerClient<Channel>| async move { client.vote(request).await };
-        self.call((Lane::Heartbeat, expire_after(option.soft_ttl())), call, codec::vote_reply_in)
+        self.call(Lane::Heartbeat, expire_after(option.soft_ttl()), call, codec::vote_reply_in)
             .await
     }
 
@@ -500,7 +506,7 @@ impl RaftNetworkV2<TypeConfig> for RaftPeer {
         let request = codec::vote_request_out(self.target, &rpc);
         let call = |mut client: PeerClient<Channel>| async move { client.pre_vote(request).await };
         let limit = expire_after(option.soft_ttl());
-        let reply = self.call((Lane::Heartbeat, limit), call, codec::vote_reply_in).await?;
+        let reply = self.call(Lane::Heartbeat, limit, call, codec::vote_reply_in).await?;
         self.peers.record_leader(&reply.vote);
         Ok(reply)
     }
@@ -513,12 +519,8 @@ impl RaftNetworkV2<TypeConfig> for RaftPeer {
         let request = codec::transfer_out(&request);
         let call =
             |mut client: PeerClient<Channel>| async move { client.transfer_leader(request).await };
-        self.call(
-            (Lane::Heartbeat, expire_after(option.soft_ttl())),
-            call,
-            codec::transfer_reply_in,
-        )
-        .await
+        self.call(Lane::Heartbeat, expire_after(option.soft_ttl()), call, codec::transfer_reply_in)
+            .await
     }
 
     async fn full_snapshot(

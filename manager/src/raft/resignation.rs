@@ -14,13 +14,13 @@ use super::status::{RaftStatus, UNREACHABLE_AFTER};
 const CHECK_INTERVAL: Duration = Duration::from_millis(500);
 /// Time enough for the leader's lease to expire, and for several rounds of an election.
 const SILENCE_TIMEOUT: Duration = Duration::from_secs(5);
-/// The initial and the maximum delay between two resignations.
-const BACKOFF: [Duration; 2] = [Duration::from_secs(60), Duration::from_secs(960)];
+/// The backoff between two resignations.
+const MIN_BACKOFF: Duration = Duration::from_secs(60);
+const MAX_BACKOFF: Duration = Duration::from_secs(960);
 
 /// Runs until Raft stops.
 pub async fn resign_when_stalled(replica: RaftHandle) {
-    let [min_delay, max_delay] = BACKOFF;
-    let mut delay = min_delay;
+    let mut delay = MIN_BACKOFF;
     let mut server = replica.raft().server_metrics();
     loop {
         let watching_since = Instant::now();
@@ -37,12 +37,12 @@ pub async fn resign_when_stalled(replica: RaftHandle) {
             }
             sleep(CHECK_INTERVAL).await;
         }
-        if watching_since.elapsed() > max_delay {
-            delay = min_delay;
+        if watching_since.elapsed() > MAX_BACKOFF {
+            delay = MIN_BACKOFF;
         }
         resign(&replica).await;
         sleep(delay).await;
-        delay = (delay * 2).min(max_delay);
+        delay = (delay * 2).min(MAX_BACKOFF);
     }
 }
 

@@ -94,14 +94,15 @@ impl SnapshotData {
 
     /// All rows, decoded. It is an error if a row is not valid.
     pub(crate) fn into_rows(self) -> io::Result<Vec<Row>> {
+        let file = match self {
+            Self::Rows(rows) => return Ok(rows),
+            Self::Stored(file) => file,
+        };
         let mut rows = Vec::new();
-        match self {
-            Self::Rows(all) => rows = all,
-            Self::Stored(file) => file.for_each(|_, value| {
-                rows.push(decode_state_row(v1::Row::decode(value)?)?);
-                Ok(true)
-            })?,
-        }
+        file.for_each(|_, value| {
+            rows.push(decode_state_row(v1::Row::decode(value)?)?);
+            Ok(true)
+        })?;
         Ok(rows)
     }
 }
