@@ -156,7 +156,9 @@ impl AuditLog {
                 let _ = sender.send(Ok(()));
                 AuditWriter::new(queue, file, retention).run();
             }
-            Err(error) => drop(sender.send(Err(error))),
+            Err(error) => {
+                let _ = sender.send(Err(error));
+            }
         };
         std::thread::Builder::new().name("audit".to_owned()).spawn(work)?;
         loop {
@@ -431,7 +433,8 @@ impl AuditLog {
     /// [`Self::begin`] does this too.
     pub(crate) fn verify_checkpoint(&self, checkpoint: ChainHead) {
         let mut inner = self.lock();
-        if inner.request_verification(checkpoint) {
+        let is_new = inner.request_verification(checkpoint);
+        if is_new {
             drop(self.shared.submit(inner));
         }
     }

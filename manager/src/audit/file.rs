@@ -59,6 +59,7 @@ impl AuditFile {
             (_, true) => (number.saturating_add(1), 0),
             (chained_len, false) => (number, chained_len),
         };
+
         let file = append_to(dir, number)?;
         let parent = match dir.parent() {
             Some(parent) if !parent.as_os_str().is_empty() => parent,
@@ -169,17 +170,8 @@ impl AuditFile {
         record: &str,
     ) -> io::Result<Vec<String>> {
         self.check_free_space()?;
-        // Do not use `metadata`, which also reads the file's times. Since Linux 6.13, that makes
-        // the next write to every file change its time, and so a flush of the log may have to write
-        // its inode, too.
-        if statx(&self.file, "", AtFlags::EMPTY_PATH, StatxFlags::NLINK)?.stx_nlink == 0 {
-            self.abandon_file()?;
-        }
-        // Readers go through one file at a time, so the parts of a change stay together.
-        let is_full = self.chained_len >= self.limit && !line::continues_change(record);
-        if is_full && !self.torn && self.number < u32::MAX {
-            self.next_file()?;
-        }
+        self.roll_over_if_needed(record)?;
+
         let torn_tail = self.torn_tail()?;
         let mut records = Vec::new();
         if self.chained_len == 0 {
@@ -200,17 +192,35 @@ impl AuditFile {
             head = extended;
             lines.push(line);
         }
+
         let before = (&*self.file).seek(SeekFrom::End(0))?;
         if let Err(error) = (&*self.file).write_all(text.as_bytes()) {
             // The failed write may have left a torn line. If it cannot be truncated, it
             // stays, and the next line records its length and hash.
-            self.torn = self.file.set_len(before).is_err() || self.torn;
+            let truncated = self.file.set_len(before);
+            self.torn |= truncated.is_err();
             return Err(error);
         }
         self.head = head;
         self.torn = false;
         self.chained_len = before + text.len() as u64;
         Ok(lines)
+    }
+
+    /// Begins a new file before `record` if the current one was removed or is full.
+    fn roll_over_if_needed(&mut self, record: &str) -> io::Result<()> {
+        // Do not use `metadata`, which also reads the file's times. Since Linux 6.13, that makes
+        // the next write to every file change its time, and so a flush of the log may have to write
+        // its inode, too.
+        if statx(&self.file, "", AtFlags::EMPTY_PATH, StatxFlags::NLINK)?.stx_nlink == 0 {
+            self.abandon_file()?;
+        }
+        // Readers go through one file at a time, so the parts of a change stay together.
+        let is_full = self.chained_len >= self.limit && !line::continues_change(record);
+        if is_full && !self.torn && self.number < u32::MAX {
+            self.next_file()?;
+        }
+        Ok(())
     }
 
     /// Continues in a new file if the current file was removed, moved away or replaced. In the old

@@ -168,7 +168,9 @@ impl AuditQueue {
     ) -> MutexGuard<'a, QueueState> {
         match limit {
             None => event.wait(&mut inner),
-            Some(limit) => drop(event.wait_for(&mut inner, limit)),
+            Some(limit) => {
+                event.wait_for(&mut inner, limit);
+            }
         }
         inner
     }
@@ -214,8 +216,8 @@ impl AuditQueue {
         lines: impl Into<Vec<String>>,
     ) {
         let mut lines = lines.into();
-        let lost =
-            lines.split_off(MAX_PENDING_LINES.saturating_sub(inner.pending.len()).min(lines.len()));
+        let room = MAX_PENDING_LINES.saturating_sub(inner.pending.len());
+        let lost = lines.split_off(room.min(lines.len()));
         inner.lost += lost.len() as u64;
         inner.lost_total += lost.len() as u64;
         if !lines.is_empty() {

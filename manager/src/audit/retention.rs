@@ -100,17 +100,7 @@ impl Retention {
         }
         let mut files = files(current.dir())?;
         files.retain(|(number, _)| *number < current.number());
-        let mut expired = 0;
-        if let Some(keep) = self.keep {
-            for (_, path) in &files {
-                // The time of the last write is that of the last line. Compressing keeps it.
-                let age = SystemTime::now().duration_since(fs::metadata(path)?.modified()?);
-                if age.unwrap_or_default() < keep {
-                    break;
-                }
-                expired += 1;
-            }
-        }
+        let mut expired = self.count_expired(&files)?;
         let removal_delay = self.removal_delay();
         if !self.expired.is_certain(expired > 0, removal_delay) {
             expired = 0;
@@ -122,6 +112,7 @@ impl Retention {
                 self.to_compress.push_back(path.clone());
             }
         }
+
         if files.is_empty() {
             return Ok(None);
         }
@@ -130,6 +121,19 @@ impl Retention {
         // Do not remove files if the next one does not continue them: somebody has changed the
         // audit log.
         Ok(first_line(&next)?.map(|first| ExpiredFiles { files, last_line: first - 1 }))
+    }
+
+    /// Counts the files at the start of `files` that are older than `--audit-keep`.
+    fn count_expired(&self, files: &[(u32, PathBuf)]) -> io::Result<usize> {
+        let Some(keep) = self.keep else { return Ok(0) };
+        for (position, (_, path)) in files.iter().enumerate() {
+            // The time of the last write is that of the last line. Compressing keeps it.
+            let age = SystemTime::now().duration_since(fs::metadata(path)?.modified()?);
+            if age.unwrap_or_default() < keep {
+                return Ok(position);
+            }
+        }
+        Ok(files.len())
     }
 }
 
@@ -191,5 +195,6 @@ impl Drop for TempFile {
 }
 
 fn sync_parent_dir(file: &Path) -> io::Result<()> {
-    file.parent().map_or(Ok(()), |dir| File::open(dir)?.sync_all())
+    let Some(dir) = file.parent() else { return Ok(()) };
+    File::open(dir)?.sync_all()
 }

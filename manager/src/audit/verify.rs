@@ -69,8 +69,15 @@ pub struct Verifier {
     rewritten: bool,
     /// Whether the current file has a newer format, so that its lines are not checked.
     newer: bool,
-    location: (String, u64),
+    location: Location,
     report: VerifyReport,
+}
+
+/// A position in the files, as in a [`Finding`].
+#[derive(Clone, Default)]
+struct Location {
+    file: String,
+    line: u64,
 }
 
 /// The previous line.
@@ -83,7 +90,7 @@ struct PreviousLine {
 
 /// Missing lines before the first line. Only a later line can say whether the manager has removed them.
 struct Gap {
-    location: (String, u64),
+    location: Location,
     /// The number of the last missing line.
     to: u64,
     /// The number of the first file.
@@ -94,7 +101,7 @@ struct Gap {
 
 /// Bytes that are not part of the chain.
 struct Stray {
-    location: (String, u64),
+    location: Location,
     bytes: u64,
     hash: Sha256,
     has_newline: bool,
@@ -124,7 +131,7 @@ impl Verifier {
             stray: None,
             rewritten: false,
             newer: false,
-            location: (String::new(), 0),
+            location: Location::default(),
             report: VerifyReport::default(),
         }
     }
@@ -157,7 +164,7 @@ impl Verifier {
         if !self.may_precede_chain() {
             self.report_stray();
         }
-        self.location = (name.to_owned(), 0);
+        self.location = Location { file: name.to_owned(), line: 0 };
         self.newer = false;
         self.report.files += 1;
         let mut line = Vec::new();
@@ -174,7 +181,7 @@ impl Verifier {
                 }
                 Err(error) => return Err(error),
             }
-            self.location.1 += 1;
+            self.location.line += 1;
             match line.strip_suffix(b"\n").and_then(ChainedLine::parse) {
                 Some(chained) => self.check_line(&chained),
                 None if self.newer => {}
@@ -204,7 +211,7 @@ impl Verifier {
         }
         self.check_truncation();
         if self.is_node() && self.checkpoints.is_some() && self.report.matching == 0 {
-            self.location.1 = 0;
+            self.location.line = 0;
             self.problem("no checkpoint is about these lines; the managers to which the node was connected have them");
         }
         self.report_gap();
@@ -212,7 +219,9 @@ impl Verifier {
     }
 
     fn report_gap(&mut self) {
-        let Some(Gap { location: (file, line), to, file: number, after }) = self.gap.take() else {
+        let Some(Gap { location: Location { file, line }, to, file: number, after }) =
+            self.gap.take()
+        else {
             return;
         };
         if to <= self.removed {
@@ -237,7 +246,7 @@ impl Verifier {
     }
 
     fn problem(&mut self, what: impl Into<String>) {
-        let (file, line) = self.location.clone();
+        let Location { file, line } = self.location.clone();
         self.report.problems.push(Finding { file, line, what: what.into() });
     }
 
@@ -255,7 +264,7 @@ impl Verifier {
 
     fn report_stray(&mut self) {
         if let Some(stray) = self.stray.take() {
-            let (file, line) = stray.location;
+            let Location { file, line } = stray.location;
             let or =
                 if self.is_node() { ", or an earlier version of Keyhole wrote it" } else { "" };
             let what = format!("not a line of the chain: it was changed or inserted{or}");
@@ -264,7 +273,7 @@ impl Verifier {
     }
 
     fn note_stray(&mut self, stray: Option<Stray>, what: &str) {
-        if let Some(Stray { location: (file, line), .. }) = stray {
+        if let Some(Stray { location: Location { file, line }, .. }) = stray {
             self.report.notes.push(Finding { file, line, what: what.to_owned() });
         }
     }
@@ -340,7 +349,7 @@ impl Verifier {
             }
             Some(MetaLine::Snapshot(skipped)) => {
                 self.report_stray();
-                let (file, line) = self.location.clone();
+                let Location { file, line } = self.location.clone();
                 let what = format!(
                     "the changes of index {} to {} came in a snapshot: other managers' audits have them",
                     skipped.from, skipped.to
@@ -502,7 +511,7 @@ impl Verifier {
                 "these files end at line {last} of the chain, and line {seq} was there at {at}: if no later file is left \
                  out, they were cut off"
             );
-            let (file, line) = self.location.clone();
+            let Location { file, line } = self.location.clone();
             self.report.notes.push(Finding { file, line, what });
         }
     }

@@ -88,7 +88,8 @@ impl AuditWriter {
     /// are not used again, so that the gap can still be seen later.
     fn verify_checkpoint(&mut self, checkpoint: ChainHead) {
         let ChainHead { seq, hash } = checkpoint;
-        let last = self.file.head_and_file().0.seq;
+        let (head, _) = self.file.head_and_file();
+        let last = head.seq;
         if last < seq {
             tracing::error!(
                 last,
@@ -136,6 +137,7 @@ impl AuditWriter {
                 Err(error) => return self.record_failure(error),
             }
         }
+
         let (lost, failed) = {
             let mut inner = self.shared.lock();
             let lost = std::mem::take(&mut inner.lost);
@@ -190,7 +192,8 @@ impl AuditWriter {
     fn maintain_old_files(&mut self) {
         let done = match self.retention.step(&self.file) {
             Ok(Some(expired)) => self.remove(&expired),
-            other => other.map(drop),
+            Ok(None) => Ok(()),
+            Err(error) => Err(error),
         };
         if let Err(error) = done {
             let dir = self.file.dir().display();
@@ -204,7 +207,8 @@ impl AuditWriter {
         let Some(identity) = self.shared.lock().identity.clone() else { return Ok(()) };
         let lines = self.append(&identity, &line::removed(expired.last_line))?;
         self.shared.send_to_syslog(&lines);
-        self.file.head_and_file().1.sync_data()?;
+        let (_, current) = self.file.head_and_file();
+        current.sync_data()?;
         for file in &expired.files {
             fs::remove_file(file)?;
         }

@@ -36,11 +36,11 @@ pub(crate) async fn reconcile_kubernetes(manager: Arc<Manager>, by: Authorized<O
         {
             let outcome = reconcile(&manager, &by, api, &root).await;
             published = outcome.is_ok().then(|| (root, Instant::now()));
-            let before =
+            let previous_error =
                 std::mem::replace(&mut *manager.kubernetes_error.lock(), outcome.clone().err());
-            if let Err(why) = outcome {
-                if before.as_ref() != Some(&why) {
-                    tracing::warn!(why, "cannot keep Kubernetes and this cluster in step");
+            if let Err(reason) = outcome {
+                if previous_error.as_ref() != Some(&reason) {
+                    tracing::warn!(why = reason, "cannot keep Kubernetes and this cluster in step");
                 }
                 sleep(RETRY_DELAY).await;
             }

@@ -16,7 +16,7 @@ use crate::authz::{Authorized, OwnWork};
 use crate::key_file::KeyFile;
 use crate::keys::KeyError;
 use crate::manager::Manager;
-use crate::store::{Store, StoreError};
+use crate::store::{Store, StoreError, ignore_outcome};
 
 /// A local secret that marks a restore which dropped autolock. It is removed once autolock is on.
 pub(crate) const LOST_AUTOLOCK: &str = "restored without autolock";
@@ -96,16 +96,20 @@ fn check_key_file(store: &Store, current: &Path, next: Option<&Path>) -> Option<
     }
     let file = next.unwrap_or(current);
     let name = file.display();
-    let reason = match KeyFile::new(file.to_owned()).opens(&sealed) {
-        Ok(true) => return None,
-        _ if next.is_some() => {
-            let text = format!(
-                "would not start again: its settings now name the key file {name}, but its key is in {}; there",
-                current.display()
-            );
-            return Some(blocker(text, "editor /etc/default/keyhole"));
-        }
-        Ok(false) => format!("the key in {name} does not open its database"),
+    let opens = KeyFile::new(file.to_owned()).opens(&sealed);
+    if matches!(opens, Ok(true)) {
+        return None;
+    }
+
+    if next.is_some() {
+        let text = format!(
+            "would not start again: its settings now name the key file {name}, but its key is in {}; there",
+            current.display()
+        );
+        return Some(blocker(text, "editor /etc/default/keyhole"));
+    }
+    let reason = match opens {
+        Ok(_) => format!("the key in {name} does not open its database"),
         Err(error) if is_permission_error(&error) => {
             let user = rustix::process::geteuid().as_raw();
             let text = format!("may not start again: {error}; there");
@@ -123,7 +127,7 @@ fn lost_autolock(store: &Store) -> Option<Problem> {
     store.local_get(LOST_AUTOLOCK).ok().flatten()?;
     if store.as_sealed().is_locked() {
         // If this fails, the next check repeats it.
-        store.local_put(LOST_AUTOLOCK, None, Box::new(drop));
+        store.local_put(LOST_AUTOLOCK, None, ignore_outcome());
         return None;
     }
     let text = "had autolock before its restore, and now a key file opens its database";

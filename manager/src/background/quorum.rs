@@ -29,7 +29,8 @@ pub(crate) async fn watch_quorum(manager: Arc<Manager>, by: Authorized<OwnWork>)
             last_quorum = checked_at;
         }
         let partitioned = !has_quorum && last_quorum.elapsed() >= QUORUM_TIMEOUT - CHECK_INTERVAL;
-        if manager.set_partitioned(partitioned) {
+        let changed = manager.set_partitioned(partitioned);
+        if changed {
             if partitioned {
                 tracing::error!("cut off from the other managers: sending the nodes away")
             } else {

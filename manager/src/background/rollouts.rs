@@ -63,18 +63,23 @@ pub(crate) async fn lead_rollouts(manager: Arc<Manager>, by: Authorized<OwnWork>
             sleep(COALESCE_DELAY).await;
             continue;
         }
+
         let mut updates = Vec::new();
         for observed in observe(&manager, &by, &due, Purpose::Advance).await {
             match advance(&manager, &by, &observed).await {
                 Some(Step::Record(update)) => updates.push(*update),
-                Some(Step::Wait(next)) => _ = schedule.insert(observed.rollout.service, next),
+                Some(Step::Wait(next)) => {
+                    schedule.insert(observed.rollout.service, next);
+                }
                 None => {}
             }
         }
-        if !updates.is_empty()
-            && let Err(reason) =
-                manager.propose_if_due(&by, Command::UpdateRollouts { updates }).await
-        {
+        if updates.is_empty() {
+            continue;
+        }
+
+        let proposed = manager.propose_if_due(&by, Command::UpdateRollouts { updates }).await;
+        if let Err(reason) = proposed {
             tracing::debug!(why = reason, "cannot record the progress of rollouts");
             sleep(RESTART_INTERVAL).await;
         }
@@ -135,14 +140,17 @@ async fn advance(
         };
         return Some(Step::Record(update.into()));
     }
+
     let is_idle =
         Duration::from_nanos(seen.now.0.saturating_sub(progress.active_at.0)) > WATCH_PERIOD;
     let is_restarting =
         is_paced && !is_idle && matches!(phase, Phase::Waiting(_) | Phase::Unanswered(_));
-    let interval = match (is_restarting, is_idle) {
-        (true, _) => RESTART_INTERVAL,
-        (false, false) => WATCH_INTERVAL,
-        (false, true) => IDLE_INTERVAL,
+    let interval = if is_restarting {
+        RESTART_INTERVAL
+    } else if is_idle {
+        IDLE_INTERVAL
+    } else {
+        WATCH_INTERVAL
     };
     let at = Instant::now() + interval.mul_f64(1.0 + load_factor);
     Some(Step::Wait(NextPoll { change: rollout.change.revision, at, is_restarting }))

@@ -90,13 +90,14 @@ async fn step(
     let command = match next_step {
         CaStep::Nothing => return Ok(false),
         CaStep::Propose(command) => *command,
-        CaStep::NewCa if ca_rotation_blocker(manager, by).await.is_some() => {
-            // This check asks all managers for their nodes. Without a pause, every change would
-            // cause another check.
-            tokio::time::sleep(RETRY_DELAY).await;
-            return Ok(false);
-        }
         CaStep::NewCa => {
+            let blocker = ca_rotation_blocker(manager, by).await;
+            if blocker.is_some() {
+                // This check asks all managers for their nodes. Without a pause, every change would
+                // cause another check.
+                tokio::time::sleep(RETRY_DELAY).await;
+                return Ok(false);
+            }
             tracing::info!(
                 "the root CA expires soon, or a manager that knew its key is gone: making a new CA"
             );

@@ -28,9 +28,10 @@ pub(crate) const UNLOCK_KEY: &str = "the unlock key";
 /// `cluster status` shows this text while a store waits for an operator to get the new unlock key.
 const AWAITING_OPERATOR: &str = "its store waits for an operator to see the new unlock key, with 'keyhole cluster unlock-key'; \
      until then, the previous key opens it";
-/// The initial and the maximum backoff. An attempt can be expensive: on a full disk, it first writes
-/// as much as fits.
-const RETRY_DELAYS: [Duration; 2] = [Duration::from_secs(1), Duration::from_secs(16)];
+/// The backoff after a failure. An attempt can be expensive: on a full disk, it first writes as
+/// much as fits.
+const MIN_RETRY_DELAY: Duration = Duration::from_secs(1);
+const MAX_RETRY_DELAY: Duration = Duration::from_secs(16);
 
 /// Where this machine stores the keys to its database.
 pub(crate) struct KeyLocations {
@@ -75,12 +76,11 @@ pub(crate) async fn maintain_store_keys(
     locations: KeyLocations,
 ) {
     let mut changes = manager.work_due(&by);
-    let [min_delay, max_delay] = RETRY_DELAYS;
-    let mut delay = min_delay;
+    let mut delay = MIN_RETRY_DELAY;
     loop {
         let result = step(&manager, &by, &locations).await;
         if result.is_ok() {
-            delay = min_delay;
+            delay = MIN_RETRY_DELAY;
         }
         match result {
             Ok(Next::Continue) => continue,
@@ -88,11 +88,12 @@ pub(crate) async fn maintain_store_keys(
                 manager.set_store_work(work.unwrap_or_default().to_owned());
             }
             Err(reason) => {
-                if manager.set_store_work(reason.clone()) {
+                let is_new = manager.set_store_work(reason.clone());
+                if is_new {
                     tracing::warn!(why = reason, "the store's keys have to wait");
                 }
                 tokio::time::sleep(delay).await;
-                delay = (delay * 2).min(max_delay);
+                delay = (delay * 2).min(MAX_RETRY_DELAY);
                 continue;
             }
         }
@@ -120,6 +121,7 @@ async fn step(
         manager.propose_if_due(by, Command::RenewStoreKeys(Box::new(new))).await?;
         return Ok(Next::Continue);
     }
+
     let replica = manager.own_replica(by);
     let SealedFor { number, locked } = replica.store().as_sealed().sealed_for();
     let member = manager.own.member;
@@ -134,11 +136,13 @@ async fn step(
         }
         return Ok(Next::Continue);
     }
+
     let (is_reported, waits) = manager.view(by, |state| {
-        let known = state.members().contains_key(&member);
-        let keys = state.cluster().map_or(0, |cluster| cluster.store_keys.number);
-        let is_reported =
-            !known || current.number > keys || state.store_report(member).under == current;
+        let is_member = state.members().contains_key(&member);
+        let last_request = state.cluster().map_or(0, |cluster| cluster.store_keys.number);
+        let is_reported = !is_member
+            || current.number > last_request
+            || state.store_report(member).under == current;
         (is_reported, state.store_waits_for_unlock_key(member, current))
     });
     if is_reported {
@@ -222,6 +226,7 @@ async fn rewrite_store(
             format!("its store keeps its old keys, because it would stay locked under the new ones: {reason}")
         })?;
     }
+
     tracing::info!(number, locked, "rewriting the store under new keys");
     let progress = |rows, total| {
         manager.set_store_work(format!("rewriting the store, {rows} of {total} rows"));

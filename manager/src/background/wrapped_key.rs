@@ -90,8 +90,12 @@ pub(crate) async fn maintain_wrapped_key(
             tracing::warn!("this manager {reason}");
         }
         match outcome {
-            Ok(()) if matches!(timeout(RETRY_DELAY, changes.changed()).await, Ok(Err(_))) => return,
-            Ok(()) => {}
+            Ok(()) => {
+                let woken = timeout(RETRY_DELAY, changes.changed()).await;
+                if let Ok(Err(_closed)) = woken {
+                    return;
+                }
+            }
             Err(_) => sleep(RETRY_DELAY).await,
         }
     }
