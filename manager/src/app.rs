@@ -129,7 +129,7 @@ pub async fn run(config: ManagerConfig) -> Result<(), StartError> {
         let served = refuse_all(reason.to_string(), OperatorSocket::bind(&socket)?, signalled);
         return served.await.map_err(|e| StartError::serve("the operator socket", e));
     }
-    if let Err(StartError::Removed { why: reason, .. }) = &result
+    if let Err(StartError::Removed { reason, .. }) = &result
         && let Err(error) = fs::write(&marker, format!("{reason}\n"))
     {
         tracing::warn!(%error, file = %marker.display(), "systemd may start this removed manager again");
@@ -203,19 +203,19 @@ async fn start_unlocked(
     metrics_server: MetricsServer,
 ) -> Result<RunningManager, StartError> {
     let (listener, address) = bind_port(&config.listen).await?;
-    let by_program = unlocked.as_ref().and_then(|store| store.by_program);
-    let is_untested = unlocked.is_some() && by_program.is_none();
+    let auto_unlock_number = unlocked.as_ref().and_then(|store| store.auto_unlock_number);
+    let unlocked_by_operator = unlocked.is_some() && auto_unlock_number.is_none();
     let opened =
         init::open(&config, address, unlocked.map(|store| (store.kek, store.audit))).await?;
-    if let Err(copy) = ensure_not_duplicate(&opened).await {
+    if let Err(duplicate) = ensure_not_duplicate(&opened).await {
         opened.replica.shutdown().await?;
         opened.audit.close()?;
-        return Err(copy);
+        return Err(duplicate);
     }
 
     let socket = OperatorSocket::bind(&config.socket)?;
     let replica = opened.replica.clone();
-    let failed = opened.failed.clone();
+    let stop_reason = opened.stop_reason.clone();
     let manager = assemble(opened)?;
     let services = GrpcServices {
         ca: CaApi(manager.clone()),
@@ -227,7 +227,13 @@ async fn start_unlocked(
     metrics_server.set_report(ServingReport::new(manager.clone(), services.requests.clone()));
 
     let (stop, stopped) = watch::channel(false);
-    let tasks = spawn_background_tasks(&manager, &replica, &config, by_program, is_untested);
+    let tasks = spawn_background_tasks(
+        &manager,
+        &replica,
+        &config,
+        auto_unlock_number,
+        unlocked_by_operator,
+    );
     let (close_socket, socket_closing) = watch::channel(false);
     let (close_port, port_closing) = watch::channel(false);
     let port = services.clone().serve_port(listener, wait_for_stop(port_closing));
@@ -251,7 +257,7 @@ async fn start_unlocked(
         tasks,
         stopped,
         replica,
-        failed,
+        stop_reason,
     };
     Ok(RunningManager {
         address,
@@ -261,14 +267,14 @@ async fn start_unlocked(
     })
 }
 
-/// `by_program` is the number of the key that auto-unlock has supplied at this start.
-/// `is_untested` means that an operator supplied the key instead.
+/// `auto_unlock_number` is the number of the key that auto-unlock has supplied at this start.
+/// `unlocked_by_operator` means that an operator supplied the key instead.
 fn spawn_background_tasks(
     manager: &Arc<Manager>,
     replica: &RaftHandle,
     config: &ManagerConfig,
-    by_program: Option<u64>,
-    is_untested: bool,
+    auto_unlock_number: Option<u64>,
+    unlocked_by_operator: bool,
 ) -> JoinSet<()> {
     let by = || Authorized::for_own_work(manager.own.member);
     let mut tasks = JoinSet::new();
@@ -282,14 +288,15 @@ fn spawn_background_tasks(
     tasks.spawn(log_reachability(manager.clone(), by()));
     tasks.spawn(maintain_value_keys(manager.clone(), by()));
 
-    let wrapped =
-        config.wrapped_keys().map(|keys| Arc::new(TestedWrappedKeys::new(keys, by_program).into()));
+    let wrapped = config
+        .wrapped_keys()
+        .map(|keys| Arc::new(TestedWrappedKeys::new(keys, auto_unlock_number).into()));
     let locations = KeyLocations { file: config.kek(), dir: config.data_dir.clone(), wrapped };
     if let Some(wrapped) = locations.wrapped.clone() {
         manager.has_unlock_program.store(true, Ordering::Relaxed);
         let untested =
             "may stay locked after a restart, because its unlock program has not answered yet";
-        *manager.unlock_error.lock() = is_untested.then(|| untested.to_owned());
+        *manager.unlock_error.lock() = unlocked_by_operator.then(|| untested.to_owned());
         tasks.spawn(maintain_wrapped_key(manager.clone(), by(), wrapped));
     }
     tasks.spawn(maintain_store_keys(manager.clone(), by(), locations));
@@ -337,21 +344,21 @@ struct Supervisor {
     tasks: JoinSet<()>,
     stopped: watch::Receiver<bool>,
     replica: RaftHandle,
-    failed: watch::Receiver<Option<String>>,
+    stop_reason: watch::Receiver<Option<String>>,
 }
 
 impl Supervisor {
     async fn run(mut self) -> Result<(), StartError> {
         let result = tokio::select! {
                     () = wait_for_stop(self.stopped.clone()) => Ok(()),
-                    reason = wait_for_reason(&mut self.failed) => Err(if self.replica.is_ahead() {
+                    reason = wait_for_reason(&mut self.stop_reason) => Err(if self.replica.is_ahead() {
                         StartError::AheadOfCluster(reason)
                     } else {
                         StartError::Failed(reason)
                     }),
                     reason = wait_for_removal(self.manager.own.member, self.replica.clone()) => Err(StartError::Removed {
                         manager: self.manager.own.manager.to_string(),
-                        why: reason,
+                        reason,
                     }),
                     listener = self.listeners.join_next() => match listener {
                         Some(Ok(Err(error))) => Err(error),
@@ -428,8 +435,8 @@ async fn wait_for_removal(member: u64, replica: RaftHandle) -> String {
 }
 
 fn is_removed(state: &State, member: u64) -> bool {
-    let known = state.cluster().is_some_and(|cluster| cluster.next_member > member);
-    known && !state.members().contains_key(&member)
+    let has_joined = state.cluster().is_some_and(|cluster| cluster.next_member > member);
+    has_joined && !state.members().contains_key(&member)
 }
 
 async fn wait_for_reason(receiver: &mut watch::Receiver<Option<String>>) -> String {

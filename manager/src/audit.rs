@@ -217,14 +217,14 @@ impl AuditLog {
                 continue;
             }
             inner.last_index = record.index;
-            if inner.already_logged.front().is_some_and(|known| record.is_written_as(known)) {
+            if inner.already_logged.front().is_some_and(|logged| record.is_written_as(logged)) {
                 inner.already_logged.pop_front();
                 continue;
             }
             for line in record.lines() {
                 match inner.already_logged.pop_front() {
                     None => {}
-                    Some(known) if known == line.as_bytes() => continue,
+                    Some(logged) if logged == line.as_bytes() => continue,
                     // The old lines must have the same changes in the same order. If one differs,
                     // it and all old lines after it are not trusted, and all changes from here on
                     // get new lines.
@@ -281,14 +281,16 @@ impl AuditLog {
             _ => &mut inner.authenticated,
         };
         if let Some(suppressed) = bucket.take(Instant::now()) {
-            self.shared
-                .write(inner, [line::refusal(self.who(actor), via, action, reason, suppressed)]);
+            self.shared.write(
+                inner,
+                [line::refusal(self.event_actor(actor), via, action, reason, suppressed)],
+            );
         }
     }
 
     /// Writes a line about the operator or the program that has unlocked this manager.
     pub(crate) fn unlocked(&self, by: &Actor, program: Option<&str>) {
-        self.shared.write(self.lock(), [line::unlocked(self.who(by), program)]);
+        self.shared.write(self.lock(), [line::unlocked(self.event_actor(by), program)]);
     }
 
     /// Writes a line about an operator who sent the values that these secrets already have. So the
@@ -296,7 +298,7 @@ impl AuditLog {
     pub(crate) fn same_values(&self, by: &Actor, action: &'static str, values: &[Value]) {
         let lines: Vec<String> = values
             .chunks(SAME_VALUES_PER_LINE)
-            .map(|values| line::same_values(self.who(by), action, values))
+            .map(|values| line::same_values(self.event_actor(by), action, values))
             .collect();
         self.shared.write(self.lock(), lines);
     }
@@ -351,7 +353,7 @@ impl AuditLog {
         self.operators.lock().insert(id, name);
     }
 
-    fn who(&self, actor: &Actor) -> EventActor {
+    fn event_actor(&self, actor: &Actor) -> EventActor {
         let operators = self.operators.lock();
         let name = if let Actor::Operator(id) = actor { operators.get(id) } else { None };
         EventActor::new(actor, name.map(String::as_str))
@@ -364,7 +366,7 @@ impl AuditLog {
     /// Writes a line about a backup before its first byte is sent. The audit logs of the other
     /// managers get a line only when the client has stored the backup.
     pub(crate) fn backup_started(&self, by: &Actor, recipients: &[String]) {
-        self.shared.write(self.lock(), [line::backup(self.who(by), recipients)]);
+        self.shared.write(self.lock(), [line::backup(self.event_actor(by), recipients)]);
     }
 
     /// Why lines cannot be written now. `None` if they can.

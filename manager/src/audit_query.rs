@@ -29,11 +29,11 @@ const OLDER_RELEASE: &str = "runs a release before 0.4, which cannot answer this
 pub(crate) async fn query_cluster<A: Action>(
     manager: &Manager,
     by: &Authorized<A>,
-    question: &v1::AuditQuestion,
+    query: &v1::AuditQuestion,
     scope: &Scope,
 ) -> Result<v1::AuditAnswer, Status> {
     let request = v1::ScopedAuditQuestion {
-        question: Some(question.clone()),
+        question: Some(query.clone()),
         secrets: scope.secrets().iter().map(Pattern::to_string).collect(),
         services: scope.services().iter().map(Pattern::to_string).collect(),
     };
@@ -41,10 +41,10 @@ pub(crate) async fn query_cluster<A: Action>(
         let request = request.clone();
         async move {
             let answer = manager.peers().query_audit(member, &peer, request).await;
-            (member, answer_or_gap(member, answer, question, scope))
+            (member, answer_or_gap(member, answer, query, scope))
         }
     });
-    let (own, others) = tokio::join!(query_local(manager, by, question, scope), join_all(others));
+    let (own, others) = tokio::join!(query_local(manager, by, query, scope), join_all(others));
     let mut merged = v1::AuditAnswer::default();
     let mut gaps_by_manager = Vec::new();
     for (member, mut answer) in [(manager.own.member, own?)].into_iter().chain(others) {
@@ -62,12 +62,12 @@ pub(crate) async fn query_cluster<A: Action>(
         }
         gaps_by_manager.push(answer.gaps);
     }
-    merged.gaps = remaining_gaps(question, gaps_by_manager);
-    merged.gaps.extend(removed_manager_gap(manager, by, question));
-    if is_about_reads(question) {
-        merged.gaps.extend(silent_node_gaps(manager, by, question).await);
+    merged.gaps = remaining_gaps(query, gaps_by_manager);
+    merged.gaps.extend(removed_manager_gap(manager, by, query));
+    if is_about_reads(query) {
+        merged.gaps.extend(silent_node_gaps(manager, by, query).await);
     }
-    match question.kind() {
+    match query.kind() {
         AuditKind::Changes => merge_changes(&mut merged),
         kind => merged.rows = merge_rows(kind, merged.rows),
     }
@@ -78,20 +78,20 @@ pub(crate) fn gap(until: u64, reason: impl Into<String>) -> v1::AuditGap {
     v1::AuditGap { until, why: reason.into(), only_changes: false }
 }
 
-fn is_about_reads(question: &v1::AuditQuestion) -> bool {
-    matches!(question.kind(), AuditKind::Reads | AuditKind::Unused)
+fn is_about_reads(query: &v1::AuditQuestion) -> bool {
+    matches!(query.kind(), AuditKind::Reads | AuditKind::Unused)
 }
 
 /// Whether the answer depends on events that only one manager logs.
-fn needs_all_managers(question: &v1::AuditQuestion) -> bool {
-    is_about_reads(question) || !question.actor.is_empty()
+fn needs_all_managers(query: &v1::AuditQuestion) -> bool {
+    is_about_reads(query) || !query.actor.is_empty()
 }
 
 /// Replaces a peer's failed or unreliable answer with a gap.
 fn answer_or_gap(
     member: u64,
     answer: Result<v1::AuditAnswer, Status>,
-    question: &v1::AuditQuestion,
+    query: &v1::AuditQuestion,
     scope: &Scope,
 ) -> v1::AuditAnswer {
     let reason = match answer {
@@ -100,7 +100,7 @@ fn answer_or_gap(
         Ok(_) if scope.is_limited() => OLDER_RELEASE,
         Ok(mut answer) => {
             // It also misses some ways in which an operator redirects secrets.
-            if question.kind() == AuditKind::Exposed && !question.actor.is_empty() {
+            if query.kind() == AuditKind::Exposed && !query.actor.is_empty() {
                 answer
                     .gaps
                     .push(v1::AuditGap { only_changes: true, ..gap(Gap::ALWAYS, OLDER_RELEASE) });
@@ -121,14 +121,14 @@ fn answer_or_gap(
 
 /// The gaps that no other manager's log covers. For changes, the longest complete log is enough.
 fn remaining_gaps(
-    question: &v1::AuditQuestion,
+    query: &v1::AuditQuestion,
     gaps_by_manager: Vec<Vec<v1::AuditGap>>,
 ) -> Vec<v1::AuditGap> {
     let mut gaps = Vec::new();
-    if needs_all_managers(question) {
+    if needs_all_managers(query) {
         gaps.extend(gaps_by_manager.iter().flatten().filter(|gap| !gap.only_changes).cloned());
     }
-    if !is_about_reads(question) {
+    if !is_about_reads(query) {
         let mut best = gaps_by_manager
             .into_iter()
             .min_by_key(|gaps| gaps.iter().map(|gap| gap.until).max())
@@ -142,15 +142,15 @@ fn remaining_gaps(
 fn removed_manager_gap<A: Action>(
     manager: &Manager,
     by: &Authorized<A>,
-    question: &v1::AuditQuestion,
+    query: &v1::AuditQuestion,
 ) -> Option<v1::AuditGap> {
     let removed_at = manager.view(by, |state| state.cluster()?.removed_at)?.0;
-    let (since, until) = if is_about_reads(question) {
-        (start_of_day(question.since), end_of_day(removed_at))
+    let (since, until) = if is_about_reads(query) {
+        (start_of_day(query.since), end_of_day(removed_at))
     } else {
-        (question.since, removed_at)
+        (query.since, removed_at)
     };
-    if !needs_all_managers(question) || removed_at < since {
+    if !needs_all_managers(query) || removed_at < since {
         return None;
     }
     Some(gap(until, "a manager was removed, and its audit with it"))
@@ -194,14 +194,14 @@ fn merge_rows(kind: AuditKind, rows: Vec<v1::AuditRow>) -> Vec<v1::AuditRow> {
 async fn silent_node_gaps<A: Action>(
     manager: &Manager,
     by: &Authorized<A>,
-    question: &v1::AuditQuestion,
+    query: &v1::AuditQuestion,
 ) -> Vec<v1::AuditGap> {
     let sessions = ClusterSessions::gather(manager, BTreeSet::new()).await;
     let mut silent = BTreeMap::<_, Vec<String>>::new();
     manager.view(by, |state| {
         for node in state.nodes().values() {
-            if !question.node.is_empty()
-                && !matches_node(&question.node, node.id.as_str(), &node.hostname)
+            if !query.node.is_empty()
+                && !matches_node(&query.node, node.id.as_str(), &node.hostname)
             {
                 continue;
             }

@@ -116,8 +116,8 @@ pub enum CommandRefusal {
 }
 
 impl From<CommandRefusal> for Status {
-    fn from(refused: CommandRefusal) -> Self {
-        match refused {
+    fn from(refusal: CommandRefusal) -> Self {
+        match refusal {
             CommandRefusal::Rejected(reason) => status::rejected(&reason),
             CommandRefusal::Unavailable(error) => unavailable(&error),
         }
@@ -209,11 +209,11 @@ impl Manager {
         // such refusals. The state checks the command again when it is applied.
         let permitted = |state: &State| state.permit(&envelope);
         if self.replica.read(permitted).is_err()
-            && let Err(refused) =
+            && let Err(refusal) =
                 self.replica.read_latest(permitted).await.map_err(CommandRefusal::Unavailable)?
         {
-            self.audit.refused(&envelope.actor, A::NAME, &refused.to_string());
-            return Err(CommandRefusal::Rejected(refused));
+            self.audit.refused(&envelope.actor, A::NAME, &refusal.to_string());
+            return Err(CommandRefusal::Rejected(refusal));
         }
         let committed =
             self.replica.propose(envelope).await.map_err(CommandRefusal::Unavailable)?;
@@ -238,9 +238,9 @@ impl Manager {
             .into_iter()
             .map(|command| Envelope { at, actor: by.actor().clone(), via, command })
             .collect();
-        if let Err(refused) = self.replica.read(|state| state.check_batch(&envelopes)) {
-            self.audit.refused(by.actor(), A::NAME, &refused.to_string());
-            return Err(CommandRefusal::Rejected(refused));
+        if let Err(refusal) = self.replica.read(|state| state.check_batch(&envelopes)) {
+            self.audit.refused(by.actor(), A::NAME, &refusal.to_string());
+            return Err(CommandRefusal::Rejected(refusal));
         }
         Ok(envelopes.into_iter().map(|envelope| envelope.command).collect())
     }
@@ -286,7 +286,7 @@ impl Manager {
                 {
                     attempt += 1;
                 }
-                Err(refused) => return Err(refused.into()),
+                Err(refusal) => return Err(refusal.into()),
             }
         }
     }
@@ -463,13 +463,13 @@ impl Manager {
         by: &Authorized<A>,
         next_page: impl Fn(ScopedState<'_>, Option<I>) -> Vec<(I, R)>,
     ) -> Vec<R> {
-        let mut all = Vec::new();
+        let mut objects = Vec::new();
         let mut last = None;
         loop {
             let next = self.read_scoped(by, |scoped| next_page(scoped, last));
-            let Some((id, _)) = next.last() else { return all };
+            let Some((id, _)) = next.last() else { return objects };
             last = Some(*id);
-            all.extend(next.into_iter().map(|(_, object)| object));
+            objects.extend(next.into_iter().map(|(_, object)| object));
             // Let the other tokio tasks of this thread run, too.
             tokio::task::yield_now().await;
         }

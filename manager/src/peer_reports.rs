@@ -223,22 +223,22 @@ impl ClusterSessions {
         self.replies.values().map(|reply| reply.state_index).max().unwrap_or(0)
     }
 
-    /// The managers that answer, but do not apply what another one has applied. `known` is the last log
+    /// The managers that answer, but do not apply what another one has applied. `applied_index` is the last log
     /// entry that this manager had applied before it asked the others.
     pub(crate) async fn lagging<A: Action>(
         &self,
         manager: &Manager,
         by: &Authorized<A>,
-        known: u64,
+        applied_index: u64,
     ) -> Vec<u64> {
         if !manager.wait_applied(by, self.max_applied_index(), CATCH_UP_TIMEOUT).await {
             return vec![manager.own.member];
         }
         let start = Instant::now();
-        let mut lagging = self.behind(known);
+        let mut lagging = self.behind(applied_index);
         while !lagging.is_empty() && start.elapsed() < CATCH_UP_TIMEOUT {
             sleep(POLL_INTERVAL).await;
-            lagging = Self::gather(manager, BTreeSet::new()).await.behind(known);
+            lagging = Self::gather(manager, BTreeSet::new()).await.behind(applied_index);
         }
         lagging
     }
@@ -533,8 +533,8 @@ async fn watch_peer(
     };
     let mut replies = manager.peers().request(member, peer, call).await.map_err(error_text)?;
     while let Some(reply) = replies.message().await.map_err(error_text)? {
-        let parse = |ids: Vec<String>, has: bool| {
-            ids.into_iter().filter_map(move |id| Some((id.parse().ok()?, has)))
+        let parse = |ids: Vec<String>, is_delivered: bool| {
+            ids.into_iter().filter_map(move |id| Some((id.parse().ok()?, is_delivered)))
         };
         let nodes = parse(reply.delivered, true).chain(parse(reply.waiting, false)).collect();
         sender.send_modify(|reports| {

@@ -24,10 +24,10 @@ pub enum StartError {
     )]
     HalfJoined { dir: String, manager: String },
     #[error(
-        "this manager ({manager}) was removed from the cluster: {why}; to join again, empty the data folder and start it \
+        "this manager ({manager}) was removed from the cluster: {reason}; to join again, empty the data folder and start it \
          with --join, or in Kubernetes, delete its volume's claim and its pod"
     )]
-    Removed { manager: String, why: String },
+    Removed { manager: String, reason: String },
     #[error(
         "--force-new-cluster: nothing was changed in {dir}: {reason}; use this option on one manager, and only when \
          most of the others are lost for good"
@@ -95,10 +95,10 @@ impl StartError {
         Self::Certificate { reason }
     }
 
-    pub(super) fn serve(what: &str, error: tonic::transport::Error) -> Self {
+    pub(super) fn serve(listener: &str, error: tonic::transport::Error) -> Self {
         let source = std::error::Error::source(&error).map(ToString::to_string);
         Self::Failed(format!(
-            "cannot serve {what}: {}",
+            "cannot serve {listener}: {}",
             source.unwrap_or_else(|| error.to_string())
         ))
     }

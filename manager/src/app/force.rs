@@ -37,7 +37,8 @@ pub(super) async fn force_new_cluster(
     }
     let offline = OfflineStore::open(dir, kek, audit_observer(audit.clone()))?;
     let id = offline.member();
-    let refused = |reason: String| StartError::NotForced { dir: dir.display().to_string(), reason };
+    let not_forced =
+        |reason: String| StartError::NotForced { dir: dir.display().to_string(), reason };
     let (member, others) = offline.read(|state| {
         let others: Vec<_> = state
             .members()
@@ -47,7 +48,7 @@ pub(super) async fn force_new_cluster(
             .collect();
         (state.members().get(&id).cloned(), others)
     });
-    let member = member.ok_or_else(|| refused(format!("its store has no member {id}")))?;
+    let member = member.ok_or_else(|| not_forced(format!("its store has no member {id}")))?;
     let missing = offline.missing_commits;
     let is_alone = others.is_empty() && member.voter;
     if is_alone && missing == 0 {
@@ -62,7 +63,7 @@ pub(super) async fn force_new_cluster(
         let addresses: Vec<&str> = reachable.iter().map(|(_, address)| address.as_str()).collect();
         let reason =
             format!("{} can still be reached, so a majority may still exist", addresses.join(", "));
-        return Err(refused(reason));
+        return Err(not_forced(reason));
     }
 
     let actor: Actor = process_actor();
@@ -70,7 +71,7 @@ pub(super) async fn force_new_cluster(
     let envelope = Envelope { at: clock::now(), actor: actor.clone(), via: id, command };
     offline.force_new_cluster(envelope, &member).await?.map_err(|reason| {
         audit.refused(&actor, "cluster.force-new", &reason.to_string());
-        refused(reason.to_string())
+        not_forced(reason.to_string())
     })?;
 
     if missing > 0 {

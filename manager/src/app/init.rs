@@ -55,7 +55,7 @@ pub(super) struct OpenedStore {
     pub(super) tls: LiveTls,
     pub(super) kubernetes: Option<KubernetesApi>,
     /// Why this manager has to stop; `None` as long as it can run.
-    pub(super) failed: watch::Receiver<Option<String>>,
+    pub(super) stop_reason: watch::Receiver<Option<String>>,
 }
 
 /// Opens the data directory. If the directory has no store yet, a cluster is created or joined first.
@@ -92,7 +92,7 @@ pub(super) async fn open(
         force::force_new_cluster(&config.data_dir, &kek, audit.clone()).await?;
     }
 
-    let (stopping, failed) = watch::channel(None);
+    let (stopping, stop_reason) = watch::channel(None);
     let peers = Peers::default();
     let replica = RaftHandle::start(
         |on_fatal, load| Store::open(&config.data_dir, &kek, on_fatal, load).map(Arc::new),
@@ -109,10 +109,10 @@ pub(super) async fn open(
         }),
     )
     .await?;
-    let noted = replica.read(|state| audit::last_checkpoint(state, replica.identity().member));
-    audit.begin(replica.identity().clone(), noted);
+    let checkpoint = replica.read(|state| audit::last_checkpoint(state, replica.identity().member));
+    audit.begin(replica.identity().clone(), checkpoint);
 
-    let mut failure = failed.clone();
+    let mut failure = stop_reason.clone();
     let established = tokio::select! {
         reason = super::wait_for_reason(&mut failure) => Err(StartError::Failed(reason)),
         established = establish_identity(config, address, joined, &replica, kubernetes.as_ref()) => established,
@@ -120,11 +120,11 @@ pub(super) async fn open(
     // If the store has failed, `error` may only say that there is no leader. So report the failure
     // of the store instead, because it is the cause.
     let established =
-        established.map_err(|error| failed.borrow().clone().map_or(error, StartError::Failed));
+        established.map_err(|error| stop_reason.borrow().clone().map_or(error, StartError::Failed));
     match established {
         Ok((own, keyring, tls)) => {
             let replica = replica.with_peers(peers, own.cluster, tls.clone());
-            Ok(OpenedStore { replica, keyring, own, audit, tls, kubernetes, failed })
+            Ok(OpenedStore { replica, keyring, own, audit, tls, kubernetes, stop_reason })
         }
         Err(error) => {
             // If this fails too, `error` is still the failure to report.
@@ -286,8 +286,8 @@ fn warn_if_token_is_foreign(cluster: Option<&Cluster>, join_config: &JoinManager
     let (Some(cluster), Ok(token)) = (cluster, join::read_token(&join_config.token_file)) else {
         return;
     };
-    let known = cluster.roots(clock::now()).into_iter().chain(cluster.forgotten_roots());
-    if !known.into_iter().any(|root| token.pins(&root)) {
+    let roots = cluster.roots(clock::now()).into_iter().chain(cluster.forgotten_roots());
+    if !roots.into_iter().any(|root| token.pins(&root)) {
         tracing::warn!(
             folder = %dir.display(),
             "--join is ignored: this folder already belongs to a manager, which does not know the root CA of the \

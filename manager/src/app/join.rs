@@ -54,8 +54,9 @@ pub(super) async fn join_with(
     address: &str,
     hostname: &str,
 ) -> Result<JoinOutcome, StartError> {
-    let failed = |reason: String| StartError::Join { address: peer_address.to_owned(), reason };
-    let join_error = |e: &dyn std::fmt::Display| failed(e.to_string());
+    let join_failure =
+        |reason: String| StartError::Join { address: peer_address.to_owned(), reason };
+    let join_error = |e: &dyn std::fmt::Display| join_failure(e.to_string());
     let tls = LiveTls::new(None, vec![root.clone()]).map_err(|e| join_error(&e))?;
     let (channel, _) = connect(peer_address, &tls).await.map_err(|e| join_error(&e))?;
     let (key, csr) = key_and_csr().map_err(|e| join_error(&e))?;
@@ -70,10 +71,10 @@ pub(super) async fn join_with(
     let mut ca = CaClient::new(channel);
     let reply = tokio::time::timeout(ADMISSION_TIMEOUT, ca.join(request))
         .await
-        .map_err(|_| failed(format!("no answer within {} s", ADMISSION_TIMEOUT.as_secs())))?;
-    let reply = reply.map_err(|status| failed(status.message().to_owned()))?.into_inner();
+        .map_err(|_| join_failure(format!("no answer within {} s", ADMISSION_TIMEOUT.as_secs())))?;
+    let reply = reply.map_err(|status| join_failure(status.message().to_owned()))?.into_inner();
     if reply.member == 0 {
-        return Err(failed(
+        return Err(join_failure(
             "the token is for nodes; get a token for managers with 'keyhole cluster join-token manager'"
                 .to_owned(),
         ));
@@ -85,7 +86,9 @@ pub(super) async fn join_with(
         || subject.id != reply.id
         || subject.cluster.as_str() != reply.cluster
     {
-        return Err(failed("the certificate that it issued is not this manager's".to_owned()));
+        return Err(join_failure(
+            "the certificate that it issued is not this manager's".to_owned(),
+        ));
     }
     // If this manager replaces a lost one, the root CA may just have been replaced.
     let mut roots: Vec<Vec<u8>> = reply.roots.iter().map(|der| der.to_vec()).collect();

@@ -25,9 +25,9 @@ pub(super) async fn join_or_create(
     loop {
         match try_join_or_create(api, join, address).await {
             Ok(outcome) => return outcome,
-            Err(why) if why != last_logged => {
-                tracing::warn!(why, "waiting to join the cluster");
-                last_logged = why;
+            Err(reason) if reason != last_logged => {
+                tracing::warn!(why = reason, "waiting to join the cluster");
+                last_logged = reason;
             }
             Err(_) => {}
         }
@@ -46,11 +46,11 @@ pub(super) async fn refuse_superseded(
         && let Ok(Some(record)) = api.record().await
         && record.supersedes(&identity.cluster, incarnation)
     {
-        let why = format!(
+        let reason = format!(
             "by the ConfigMap {}, the cluster was recovered or restored without it",
             api.record_name()
         );
-        return Err(StartError::Removed { manager: identity.manager.clone(), why });
+        return Err(StartError::Removed { manager: identity.manager.clone(), reason });
     }
     Ok(())
 }
@@ -64,8 +64,8 @@ async fn try_join_or_create(
     let name = api.record_name();
     let mut record = api.record().await.map_err(|error| error.to_string())?;
     if record.is_none() {
-        let own = ClusterRecord { creator: pod.clone(), ..ClusterRecord::default() };
-        api.create_record(&own).await.map_err(|error| error.to_string())?;
+        let claim = ClusterRecord { creator: pod.clone(), ..ClusterRecord::default() };
+        api.create_record(&claim).await.map_err(|error| error.to_string())?;
         record = api.record().await.map_err(|error| error.to_string())?;
     }
     let ClusterRecord { creator, cluster, root, .. } = record.unwrap_or_default();
@@ -74,7 +74,7 @@ async fn try_join_or_create(
     }
     let root = keyhole_wire::pem::certificates(root.as_bytes())
         .ok()
-        .and_then(|all| all.into_iter().next());
+        .and_then(|certificates| certificates.into_iter().next());
     let root = root.ok_or_else(|| format!("ca.crt in the ConfigMap {name} is no certificate"))?;
     let token = std::fs::read_to_string(&join.token_file);
     let token = token.map_err(|error| StartError::token(&join.token_file, &error).to_string())?;

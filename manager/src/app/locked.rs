@@ -29,7 +29,7 @@ pub(super) struct UnlockedStore {
     pub(super) kek: Kek,
     pub(super) audit: Arc<AuditLog>,
     /// The number of the unlock key, if the program has supplied it.
-    pub(super) by_program: Option<u64>,
+    pub(super) auto_unlock_number: Option<u64>,
 }
 
 /// Waits for the unlock key, and records in the audit log who supplied it.
@@ -52,7 +52,7 @@ pub(super) async fn wait_for_unlock(
     let number = sealed.sealed_for().number;
     let api = LockedApi::new(sealed, audit.clone())
         .map_err(|e| StartError::system("wait for a key", e))?;
-    let by_program = match config.wrapped_keys() {
+    let auto_unlock_number = match config.wrapped_keys() {
         None => unlock_by_operator(config, metrics_server, &api).await.map(|()| None)?,
         Some(wrapped) => {
             let unlock_by_operator = async {
@@ -69,7 +69,7 @@ pub(super) async fn wait_for_unlock(
     metrics_server.set_report(StartingReport);
     tracing::info!("unlocked");
     let kek = api.into_key().await;
-    Ok(kek.map(|kek| UnlockedStore { kek, audit, by_program }))
+    Ok(kek.map(|kek| UnlockedStore { kek, audit, auto_unlock_number }))
 }
 
 /// Serves the operator socket until the key arrives.

@@ -164,7 +164,7 @@ struct PreparedRestore {
     /// The audit log's records of the restore.
     records: Vec<Event>,
     /// The addresses of the managers in the backup, one on each line.
-    previous: String,
+    previous_addresses: String,
     restored: RestoreSummary,
 }
 
@@ -181,7 +181,8 @@ impl PreparedRestore {
             BackupReader::open(io::BufReader::new(opened), unlock).map_err(backup_error)?;
         let (mut state, keys) = read_backup(reader).map_err(backup_error)?;
         let managers = state.members().values();
-        let previous = managers.flat_map(|manager| [manager.address.as_str(), "\n"]).collect();
+        let previous_addresses =
+            managers.flat_map(|manager| [manager.address.as_str(), "\n"]).collect();
         let had_autolock =
             state.cluster().is_some_and(|cluster| cluster.store_keys.unlock.is_some());
         let pair = EdgeKeyPair::generate().map_err(StartError::key_generation)?;
@@ -219,7 +220,7 @@ impl PreparedRestore {
             nodes: state.nodes().len(),
             has_lost_autolock: had_autolock && autolock.is_none(),
         };
-        Ok(Self { state, at, member, pair, records, previous, restored })
+        Ok(Self { state, at, member, pair, records, previous_addresses, restored })
     }
 }
 
@@ -345,7 +346,7 @@ fn write_store(
     options: &RestoreOptions<'_>,
     kek_file: &Path,
     identity: &StoreIdentity,
-    PreparedRestore { state, at, member, pair, previous, restored, .. }: &PreparedRestore,
+    PreparedRestore { state, at, member, pair, previous_addresses, restored, .. }: &PreparedRestore,
 ) -> Result<store::PreparedGeneration, StartError> {
     let (kek, sealed_for) = match options.autolock {
         None => (Kek::open_or_create(kek_file)?, SealedFor::default()),
@@ -362,13 +363,16 @@ fn write_store(
     };
     let draft = Store::first_draft(Dir::lock(&options.data_dir)?, identity, &kek, sealed_for)?;
     let key = pair.secret().to_secret().map_err(StartError::key_generation)?;
-    let previous = SecretBytes::copy_from(&mut previous.clone().into_bytes());
-    let mut own =
-        vec![(MEMBER_KEY, key), (PREVIOUS_MANAGERS, previous.map_err(StartError::key_generation)?)];
+    let previous_addresses = SecretBytes::copy_from(&mut previous_addresses.clone().into_bytes());
+    let mut local_secrets = vec![
+        (MEMBER_KEY, key),
+        (PREVIOUS_MANAGERS, previous_addresses.map_err(StartError::key_generation)?),
+    ];
     if restored.has_lost_autolock {
-        own.push((LOST_AUTOLOCK, SecretBytes::zeroed(1).map_err(StartError::key_generation)?));
+        local_secrets
+            .push((LOST_AUTOLOCK, SecretBytes::zeroed(1).map_err(StartError::key_generation)?));
     }
-    write_first_generation(draft, state, *at, member, own)
+    write_first_generation(draft, state, *at, member, local_secrets)
         .map_err(|e| StartError::system("write the store", e))
 }
 
@@ -393,11 +397,14 @@ pub(super) async fn ensure_previous_cluster_stopped(
     cluster: &ClusterId,
     forced: bool,
 ) -> Result<(), StartError> {
-    let Some(previous) = replica.store().local_get(PREVIOUS_MANAGERS)? else { return Ok(()) };
-    let previous = String::from_utf8_lossy(previous.as_slice());
+    let Some(previous_addresses) = replica.store().local_get(PREVIOUS_MANAGERS)? else {
+        return Ok(());
+    };
+    let previous_addresses = String::from_utf8_lossy(previous_addresses.as_slice());
     // This manager may have one of these addresses itself. It does not answer yet.
     let probe = |address| async move { (address, claimed_cluster(address, CONNECT_TIMEOUT).await) };
-    let answers = if forced { Vec::new() } else { join_all(previous.lines().map(probe)).await };
+    let answers =
+        if forced { Vec::new() } else { join_all(previous_addresses.lines().map(probe)).await };
     let same = answers.into_iter().find(|(_, found)| found.as_ref().is_ok_and(|id| id == cluster));
     if let Some((address, _)) = same {
         return Err(StartError::PreviousClusterRunning { address: address.to_owned() });

@@ -68,7 +68,7 @@ pub struct Verifier {
     /// Whether a line differs from its checkpoint. Only the first such line is reported.
     rewritten: bool,
     /// Whether the current file has a newer format, so that its lines are not checked.
-    newer: bool,
+    is_newer_format: bool,
     location: Location,
     report: VerifyReport,
 }
@@ -130,7 +130,7 @@ impl Verifier {
             number: 0,
             stray: None,
             rewritten: false,
-            newer: false,
+            is_newer_format: false,
             location: Location::default(),
             report: VerifyReport::default(),
         }
@@ -165,7 +165,7 @@ impl Verifier {
             self.report_stray();
         }
         self.location = Location { file: name.to_owned(), line: 0 };
-        self.newer = false;
+        self.is_newer_format = false;
         self.report.files += 1;
         let mut line = Vec::new();
         loop {
@@ -174,7 +174,7 @@ impl Verifier {
                 Ok(false) => return Ok(()),
                 Err(error) if error.kind() == io::ErrorKind::InvalidData => {
                     self.report_stray();
-                    self.problem(format!(
+                    self.report_problem(format!(
                         "the compressed file cannot be read after this line, because it was changed or cut off: {error}"
                     ));
                     return Ok(());
@@ -184,7 +184,7 @@ impl Verifier {
             self.location.line += 1;
             match line.strip_suffix(b"\n").and_then(ChainedLine::parse) {
                 Some(chained) => self.check_line(&chained),
-                None if self.newer => {}
+                None if self.is_newer_format => {}
                 None => self.add_stray(&line),
             }
         }
@@ -207,12 +207,12 @@ impl Verifier {
             _ => self.report_stray(),
         }
         if self.first.is_none() {
-            self.problem("there is no line of an audit in it");
+            self.report_problem("there is no line of an audit in it");
         }
         self.check_truncation();
         if self.is_node() && self.checkpoints.is_some() && self.report.matching == 0 {
             self.location.line = 0;
-            self.problem("no checkpoint is about these lines; the managers to which the node was connected have them");
+            self.report_problem("no checkpoint is about these lines; the managers to which the node was connected have them");
         }
         self.report_gap();
         self.report
@@ -245,7 +245,7 @@ impl Verifier {
         }
     }
 
-    fn problem(&mut self, what: impl Into<String>) {
+    fn report_problem(&mut self, what: impl Into<String>) {
         let Location { file, line } = self.location.clone();
         self.report.problems.push(Finding { file, line, what: what.into() });
     }
@@ -281,19 +281,19 @@ impl Verifier {
     fn check_line(&mut self, line: &ChainedLine<'_>) {
         self.report.lines += 1;
         let meta = MetaLine::parse(line.body);
-        if !self.newer
+        if !self.is_newer_format
             && let Some(MetaLine::File(start)) = &meta
             && start.is_newer()
         {
-            self.newer = true;
-            self.problem(format!(
+            self.is_newer_format = true;
+            self.report_problem(format!(
                 "it is of format {}, and this keyhole {} reads formats up to {FORMAT}: its lines were not checked; \
                  verify them with the keyhole that wrote them",
                 start.format,
                 env!("CARGO_PKG_VERSION")
             ));
         }
-        if self.newer {
+        if self.is_newer_format {
             // This version may know the format of the next file. Keep this line for that case,
             // because the first line of the next file is checked against it.
             self.previous = Some(PreviousLine { seq: line.head.seq, hashes: [line.head.hash; 2] });
@@ -327,21 +327,21 @@ impl Verifier {
                 other => {
                     self.stray = other;
                     self.report_stray();
-                    self.problem(
+                    self.report_problem(
                         "it reports a piece of a line before it, which is missing or was changed",
                     );
                 }
             },
             Some(MetaLine::Rewritten(rewritten)) => {
                 self.report_stray();
-                self.problem(format!(
+                self.report_problem(format!(
                     "the manager found here that the files had been rewritten: line {} of the chain was different",
                     rewritten.line
                 ));
             }
             Some(MetaLine::Unknown(unknown)) => {
                 self.report_stray();
-                self.problem(format!(
+                self.report_problem(format!(
                     "the manager found here that its store does not have the change of index {}, which has an earlier \
                      line: somebody inserted that line, or restored an older store",
                     unknown.index
@@ -397,7 +397,7 @@ impl Verifier {
                 Some(Some(heads)) => {
                     self.heads = heads.iter().map(|checkpoint| (checkpoint.head.seq, *checkpoint)).collect();
                 }
-                Some(None) => self.problem(format!(
+                Some(None) => self.report_problem(format!(
                     "the cluster that was asked does not know manager {} of cluster {}; use --offline to check \
                      only the files",
                     start.manager, start.cluster
@@ -405,7 +405,7 @@ impl Verifier {
                 None => {}
             }
         } else if self.report.writer != start.manager {
-            self.problem(format!(
+            self.report_problem(format!(
                 "from here on it is the audit of another manager, {}",
                 start.manager
             ));
@@ -429,16 +429,16 @@ impl Verifier {
                 }
                 match previous {
                     Some(previous) => computed = line.hash_after(&previous),
-                    None => self.problem(
+                    None => self.report_problem(
                         "the first line does not name the previous line, so it cannot be verified",
                     ),
                 }
                 if computed != hash {
-                    self.problem("it was changed: its hash does not match");
+                    self.report_problem("it was changed: its hash does not match");
                 }
             }
             Some(previous) if seq <= previous.seq => {
-                self.problem(format!(
+                self.report_problem(format!(
                     "line {seq} of the chain comes after line {}: it was inserted or moved",
                     previous.seq
                 ));
@@ -448,7 +448,7 @@ impl Verifier {
             Some(previous) if seq > previous.seq + 1 => {
                 let next = self.number.saturating_add(1);
                 let file = start.map_or(next, |start| start.number);
-                self.problem(describe_missing(previous.seq + 1, seq - 1, next, file));
+                self.report_problem(describe_missing(previous.seq + 1, seq - 1, next, file));
             }
             Some(previous) => {
                 let is_linked =
@@ -456,7 +456,7 @@ impl Verifier {
                 if !is_linked {
                     computed =
                         previous.hashes.first().map_or(hash, |previous| line.hash_after(previous));
-                    self.problem(
+                    self.report_problem(
                         "it was changed, or the line before it was: its hash does not match",
                     );
                 }
@@ -481,7 +481,7 @@ impl Verifier {
                     Some(good) => format!("after line {} of the chain", good.head.seq),
                     None => "somewhere before".to_owned(),
                 };
-                self.problem(format!(
+                self.report_problem(format!(
                     "it is not the line {} that was there at {}: the files were rewritten {since}",
                     checkpoint.head.seq,
                     format_time(checkpoint.at)
@@ -502,7 +502,7 @@ impl Verifier {
         let at = format_time(checkpoint.at);
         if self.has_all_files {
             let what = "cut off: the files end";
-            self.problem(format!(
+            self.report_problem(format!(
                 "{what} at line {last} of the chain, and line {seq} was there at {at}"
             ));
         } else {

@@ -138,7 +138,7 @@ impl AuditWriter {
             }
         }
 
-        let (lost, failed) = {
+        let (lost, had_failed) = {
             let mut inner = self.shared.lock();
             let lost = std::mem::take(&mut inner.lost);
             if lost > 0 {
@@ -146,7 +146,7 @@ impl AuditWriter {
             }
             (lost, inner.write_error.take().is_some())
         };
-        if failed {
+        if had_failed {
             tracing::warn!(lost, "the audit can be written again");
         }
         if lost > 0 {
@@ -227,7 +227,7 @@ impl AuditWriter {
 impl AuditQueue {
     /// Waits until there is something to do. `None` when the audit log is dropped and all lines
     /// were handled.
-    fn next_work(&self, old_files: bool) -> Option<WriterWork> {
+    fn next_work(&self, has_retention_work: bool) -> Option<WriterWork> {
         let mut inner = self.lock();
         loop {
             if inner.completed < inner.submitted {
@@ -242,7 +242,7 @@ impl AuditQueue {
                 return None;
             }
             // Removing files needs a line, which only a known manager can write.
-            if old_files && inner.identity.is_some() {
+            if has_retention_work && inner.identity.is_some() {
                 inner.record_progress();
                 return Some(WriterWork::Retention);
             }

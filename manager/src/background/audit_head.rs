@@ -29,15 +29,15 @@ pub(crate) async fn commit_audit_heads(manager: Arc<Manager>, by: Authorized<Own
 
 pub(crate) async fn commit_audit_head(manager: &Manager, by: &Authorized<OwnWork>) {
     let member = manager.own.member;
-    let noted = manager.view(by, |state| last_checkpoint(state, member));
+    let checkpoint = manager.view(by, |state| last_checkpoint(state, member));
     let audit = manager.audit.clone();
     let sync = tokio::task::spawn_blocking(move || {
-        audit.verify_checkpoint(noted);
+        audit.verify_checkpoint(checkpoint);
         audit.flush();
         audit.synced()
     });
     let Ok(head) = sync.await else { return };
-    if head.seq > noted.seq {
+    if head.seq > checkpoint.seq {
         let command = Command::NoteAuditHead { member, seq: head.seq, hash: head.hash };
         match manager.propose(by, command).await {
             Ok(_) => manager.audit.set_checkpoint(head),

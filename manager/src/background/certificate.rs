@@ -42,18 +42,21 @@ pub(crate) fn issue_own_identity(
 /// began.
 pub(crate) async fn maintain_certificate(manager: Arc<Manager>, by: Authorized<OwnWork>) {
     loop {
-        let validity =
-            manager.tls.identity().map(|own| own.subject().not_before..own.subject().not_after);
-        let validity = validity.unwrap_or_default();
-        let now = clock::now().0 / 1_000_000;
+        let validity_secs = manager
+            .tls
+            .identity()
+            .map(|identity| identity.subject().not_before..identity.subject().not_after);
+        let validity_secs = validity_secs.unwrap_or_default();
+        let now_millis = clock::now().0 / 1_000_000;
         let mut random = [0];
         // An error does no harm here. Without random bytes, all managers just renew their
         // certificates at the same moment.
         let _ = getrandom::fill(&mut random);
         let [random] = random;
-        let at = renewal_at(now, validity.end.saturating_mul(1000), random);
+        let renew_at_millis =
+            renewal_at(now_millis, validity_secs.end.saturating_mul(1000), random);
         tokio::select! {
-            () = sleep_until(at, validity.start.saturating_mul(1000)) => {}
+            () = sleep_until(renew_at_millis, validity_secs.start.saturating_mul(1000)) => {}
             () = wait_for_ca_change(&manager, &by) => {}
         }
         while let Err(error) = renew(&manager, &by).await {
@@ -64,18 +67,18 @@ pub(crate) async fn maintain_certificate(manager: Arc<Manager>, by: Authorized<O
     }
 }
 
-/// Sleeps until the system's clock shows `millis`. This clock continues while the machine is
-/// suspended. Returns early if somebody sets the clock back to a time before `not_before`, because
+/// Sleeps until the system's clock shows `wake_at_millis`. This clock continues while the machine is
+/// suspended. Returns early if somebody sets the clock back to a time before `not_before_millis`, because
 /// then the certificate is not valid. Both arguments are Unix milliseconds.
-async fn sleep_until(millis: u64, not_before: u64) {
+async fn sleep_until(wake_at_millis: u64, not_before_millis: u64) {
     const MAX_SLEEP_MILLIS: u64 = 10_000;
     loop {
-        let now = clock::now().0 / 1_000_000;
-        let remaining = millis.saturating_sub(now);
-        if remaining == 0 || now < not_before {
+        let now_millis = clock::now().0 / 1_000_000;
+        let remaining_millis = wake_at_millis.saturating_sub(now_millis);
+        if remaining_millis == 0 || now_millis < not_before_millis {
             return;
         }
-        tokio::time::sleep(Duration::from_millis(remaining.min(MAX_SLEEP_MILLIS))).await;
+        tokio::time::sleep(Duration::from_millis(remaining_millis.min(MAX_SLEEP_MILLIS))).await;
     }
 }
 

@@ -119,30 +119,30 @@ async fn advance(
     by: &Authorized<OwnWork>,
     observed: &ObservedRollout,
 ) -> Option<Step> {
-    let ObservedRollout { rollout, observation: seen, .. } = observed;
+    let ObservedRollout { rollout, observation, .. } = observed;
     let (assessment, is_paced, load_factor) = manager.view(by, |state| {
         let service = state.services().get(&rollout.service)?;
         if state.rollouts().get(&service.id)?.index != rollout.index {
             return None;
         }
-        let assessment = assess(state, service, rollout, seen);
+        let assessment = assess(state, service, rollout, observation);
         Some((assessment, service.spec.is_paced(), load_factor(state, service.id)))
     })?;
-    let Assessment { mut progress, phase, is_finished: is_over, .. } = assessment;
+    let Assessment { mut progress, phase, is_finished, .. } = assessment;
     if progress.pause.is_none() {
         evict(manager, by, observed, &mut progress).await;
     }
-    if is_over || progress != rollout.progress {
+    if is_finished || progress != rollout.progress {
         let update = RolloutUpdate {
             service: rollout.service,
             expected: rollout.index,
-            progress: if is_over { None } else { Some(progress) },
+            progress: if is_finished { None } else { Some(progress) },
         };
         return Some(Step::Record(update.into()));
     }
 
     let is_idle =
-        Duration::from_nanos(seen.now.0.saturating_sub(progress.active_at.0)) > WATCH_PERIOD;
+        Duration::from_nanos(observation.now.0.saturating_sub(progress.active_at.0)) > WATCH_PERIOD;
     let is_restarting =
         is_paced && !is_idle && matches!(phase, Phase::Waiting(_) | Phase::Unanswered(_));
     let interval = if is_restarting {

@@ -198,11 +198,11 @@ pub(crate) async fn wait_for_current_certificate<A: Action>(
 /// Waits until this manager needs a new certificate because the root CA has changed.
 pub(super) async fn wait_for_ca_change(manager: &Manager, by: &Authorized<OwnWork>) {
     let mut changes = manager.work_due(by);
-    let mut known = None;
+    let mut last_checked = None;
     loop {
         let current = manager.view(by, |state| state.cluster().map(|cluster| cluster.ca_number));
-        if current.is_some() && current != known {
-            known = current;
+        if current.is_some() && current != last_checked {
+            last_checked = current;
             if needs_new_certificate(manager, by) {
                 return;
             }

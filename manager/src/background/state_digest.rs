@@ -14,7 +14,7 @@ use crate::peer_reports::ClusterSessions;
 const CHECK_INTERVAL: Duration = Duration::from_secs(30);
 
 pub(crate) async fn compare_state_digests(manager: Arc<Manager>, by: Authorized<OwnWork>) {
-    let mut known = Vec::new();
+    let mut last_differing = Vec::new();
     loop {
         tokio::time::sleep(CHECK_INTERVAL).await;
         let differing = if manager.replica_status(&by).is_leader {
@@ -24,10 +24,10 @@ pub(crate) async fn compare_state_digests(manager: Arc<Manager>, by: Authorized<
             Vec::new()
         };
         manager.diverged_peers.store(differing.len(), Ordering::Relaxed);
-        if differing != known && !differing.is_empty() {
+        if differing != last_differing && !differing.is_empty() {
             tracing::error!(managers = ?differing, "these managers have other secrets or settings than this one; see \
                 'Managers differ' in docs/MANAGERS.md");
         }
-        known = differing;
+        last_differing = differing;
     }
 }

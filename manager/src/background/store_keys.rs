@@ -49,7 +49,7 @@ pub(crate) fn new_store_keys(
     cluster: &Cluster,
     reason: RenewalReason,
 ) -> Result<NewStoreKeys, String> {
-    let failed = |e: &dyn std::fmt::Display| format!("cannot make an unlock key: {e}");
+    let describe_error = |e: &dyn std::fmt::Display| format!("cannot make an unlock key: {e}");
     let number = cluster.store_keys.number + 1;
     let locked = match reason {
         RenewalReason::Autolock => true,
@@ -59,10 +59,11 @@ pub(crate) fn new_store_keys(
         }
     };
     let unlock = if locked {
-        let copy = Key32::generate().and_then(|key| key.to_secret()).map_err(|e| failed(&e))?;
+        let copy =
+            Key32::generate().and_then(|key| key.to_secret()).map_err(|e| describe_error(&e))?;
         let holders = state.members().values().filter(|member: &&Member| member.voter);
         let sealed = seal_key_for_members(&cluster.id, KeyPurpose::Unlock(number), &copy, holders)
-            .map_err(|e| failed(&e))?;
+            .map_err(|e| describe_error(&e))?;
         Some(sealed)
     } else {
         None

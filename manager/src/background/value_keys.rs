@@ -28,18 +28,19 @@ const RETRY_DELAY: Duration = Duration::from_secs(1);
 /// Generates a new value key, sealed for all voting managers. Also generates new join tokens,
 /// because they depend on the value key.
 pub(crate) fn new_value_key(state: &State, cluster: &Cluster) -> Result<NewKey, String> {
-    let failed = |e: &dyn std::fmt::Display| format!("cannot make a value key: {e}");
+    let describe_error = |e: &dyn std::fmt::Display| format!("cannot make a value key: {e}");
     let epoch = cluster.epoch + 1;
-    let key = Key32::generate().map_err(|e| failed(&e))?;
-    let copy = key.to_secret().map_err(|e| failed(&e))?;
+    let key = Key32::generate().map_err(|e| describe_error(&e))?;
+    let copy = key.to_secret().map_err(|e| describe_error(&e))?;
     let holders = state.members().values().filter(|member: &&Member| member.voter);
     let sealed = seal_key_for_members(&cluster.id, KeyPurpose::Keyring(epoch), &copy, holders);
     let key = Arc::new(key);
-    let token =
-        |role| new_token(&cluster.ca_certificate, role, epoch, key.clone()).map_err(|e| failed(&e));
+    let token = |role| {
+        new_token(&cluster.ca_certificate, role, epoch, key.clone()).map_err(|e| describe_error(&e))
+    };
     Ok(NewKey {
         epoch,
-        key: sealed.map_err(|e| failed(&e))?,
+        key: sealed.map_err(|e| describe_error(&e))?,
         worker_token: token(TokenRole::Worker)?,
         manager_token: token(TokenRole::Manager)?,
     })

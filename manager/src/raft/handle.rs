@@ -70,7 +70,7 @@ pub struct RaftHandle {
     peers: Peers,
     leaders: Counter,
     on_stop: OnStop,
-    ahead: DivergenceGuard,
+    divergence: DivergenceGuard,
     /// Held while the leader changes Raft's membership, and while a command removes a voter.
     membership_lock: Arc<tokio::sync::Mutex<()>>,
 }
@@ -89,20 +89,20 @@ impl RaftHandle {
         N: RaftNetworkFactory<TypeConfig>,
         N::Network: NetSnapshot<TypeConfig, SnapshotData = SnapshotData>,
     {
-        let failed = on_stop.clone();
-        let on_fatal: OnFatal = Box::new(move |error| failed(error.to_string()));
+        let report_failure = on_stop.clone();
+        let on_fatal: OnFatal = Box::new(move |error| report_failure(error.to_string()));
         let machine = StateMachine::load(|load| open(on_fatal, load), observer)?;
         let store = machine.store.clone();
         let shared = machine.shared.clone();
         let identity = store.identity().clone();
         let config = raft_config(&identity.cluster).map_err(|e| StartError::Raft(e.to_string()))?;
-        let ahead = DivergenceGuard::new(shared.clone(), on_stop.clone());
-        let log = LogStore::new(store.clone()).with_check(ahead.clone());
+        let divergence = DivergenceGuard::new(shared.clone(), on_stop.clone());
+        let log = LogStore::new(store.clone()).with_check(divergence.clone());
         let leaders = log.leaders();
         let raft = Raft::new(identity.member, Arc::new(config), network, log, machine)
             .await
             .map_err(|e| StartError::Raft(e.to_string()))?;
-        let failed = on_stop.clone();
+        let report_failure = on_stop.clone();
         let handle = Self {
             raft,
             store,
@@ -112,10 +112,10 @@ impl RaftHandle {
             peers: Default::default(),
             leaders,
             on_stop,
-            ahead,
+            divergence,
             membership_lock: Default::default(),
         };
-        tokio::spawn(handle.clone().run_compaction(move |reason| failed(reason)));
+        tokio::spawn(handle.clone().run_compaction(move |reason| report_failure(reason)));
         handle.lead_if_alone().await;
         Ok(handle)
     }
@@ -132,7 +132,7 @@ impl RaftHandle {
     /// They may exist nowhere else.
     #[must_use]
     pub fn is_ahead(&self) -> bool {
-        self.ahead.is_ahead()
+        self.divergence.is_ahead()
     }
 
     /// Stops this manager if one of a leader's log positions contradicts what was applied here.
@@ -141,12 +141,12 @@ impl RaftHandle {
         vote: &Vote,
         positions: impl IntoIterator<Item = LogId>,
     ) -> Result<(), String> {
-        self.ahead.check_positions(&self.raft.metrics().borrow_watched(), vote, positions)
+        self.divergence.check_positions(&self.raft.metrics().borrow_watched(), vote, positions)
     }
 
     /// Stops this manager because the leader is missing changes, and returns the reason.
     pub(super) fn stop_ahead(&self) -> String {
-        self.ahead.stop()
+        self.divergence.stop()
     }
 
     /// If this manager is the only voter, starts an election at once, without waiting for the
@@ -160,8 +160,8 @@ impl RaftHandle {
 
     /// Creates a cluster with this manager as its only member, unless this manager is already in a
     /// cluster.
-    pub async fn bootstrap(&self, own: Peer) -> Result<(), ProposeError> {
-        let members = BTreeMap::from([(self.identity().member, own)]);
+    pub async fn bootstrap(&self, own_peer: Peer) -> Result<(), ProposeError> {
+        let members = BTreeMap::from([(self.identity().member, own_peer)]);
         match self.raft.initialize(members).await {
             Ok(()) | Err(RaftError::APIError(InitializeError::NotAllowed(_))) => Ok(()),
             Err(RaftError::APIError(InitializeError::NotInMembers(e))) => {
@@ -280,7 +280,8 @@ impl RaftHandle {
             keyhole_state::Command::DemoteMember { .. }
                 | keyhole_state::Command::RemoveMember { .. }
         );
-        let _votes = if removes_voter { Some(self.lock_membership().await) } else { None };
+        let _membership_guard =
+            if removes_voter { Some(self.lock_membership().await) } else { None };
         let (responder, answer) = ProgressResponder::complete_only();
         let leader = CommittedLeaderIdOf::<TypeConfig>::new(term);
         let write = self.raft.write(command).with_leader(leader).responder(responder);
@@ -323,7 +324,7 @@ impl RaftHandle {
     async fn until_term_after(&self, term: u64) {
         let mut metrics = self.raft.server_metrics();
         // An error means that Raft has stopped.
-        let _ = metrics.wait_until(|now| now.vote.leader_id.term > term).await;
+        let _ = metrics.wait_until(|metrics| metrics.vote.leader_id.term > term).await;
     }
 
     /// Waits until the entries that are applied here show what became of a command.
@@ -454,7 +455,7 @@ impl RaftHandle {
     /// longer than `within`.
     pub async fn wait_applied(&self, index: u64, within: Duration) -> bool {
         let mut applied = self.shared.applied();
-        matches!(timeout(within, applied.wait_for(|now| *now >= index)).await, Ok(Ok(_)))
+        matches!(timeout(within, applied.wait_for(|applied| *applied >= index)).await, Ok(Ok(_)))
     }
 
     /// Waits until this manager knows a leader. Returns `false` if that takes longer than `within`.
@@ -503,9 +504,9 @@ impl RaftHandle {
         };
 
         self.raft.trigger().transfer_leader(to).await.map_err(|fatal| fatal.to_string())?;
-        let own = status.member;
+        let own_id = status.member;
         let has_new_leader = |metrics: &RaftMetrics<TypeConfig>| {
-            metrics.current_leader.is_some_and(|leader| leader != own)
+            metrics.current_leader.is_some_and(|leader| leader != own_id)
         };
         let moved =
             self.raft.wait(Some(TRANSFER_TIMEOUT)).metrics(has_new_leader, "another leader").await;
@@ -540,16 +541,16 @@ impl RaftHandle {
     /// Waits until this manager has no vote and `predicate` returns `true` for the state. If Raft stops
     /// first, this function never returns.
     pub async fn until_non_voter(&self, predicate: impl Fn(&State) -> bool) {
-        let own = self.identity().member;
+        let own_id = self.identity().member;
         // Do not wait for `raft.metrics()` here, because they change with each tick of Raft's
         // clock.
         let mut server = self.raft.server_metrics();
         let mut applied = self.shared.applied();
         loop {
-            let votes =
-                server.borrow_and_update().membership_config.voter_ids().any(|id| id == own);
+            let is_voter =
+                server.borrow_and_update().membership_config.voter_ids().any(|id| id == own_id);
             applied.mark_unchanged();
-            if !votes && self.read(&predicate) {
+            if !is_voter && self.read(&predicate) {
                 return;
             }
             let stopped = tokio::select! {
@@ -565,7 +566,7 @@ impl RaftHandle {
     /// Whether the manager with the id `name` in its certificate has a vote.
     #[must_use]
     pub fn is_voter(&self, name: &str) -> bool {
-        self.status().members.values().any(|(peer, votes)| *votes && peer.name == name)
+        self.status().members.values().any(|(peer, is_voter)| *is_voter && peer.name == name)
     }
 
     #[must_use]
@@ -599,7 +600,7 @@ impl RaftHandle {
     /// entry. `None` if this manager does not know.
     #[must_use]
     pub fn differs(&self, other: StateDigest) -> Option<bool> {
-        self.shared.digests().at(other.index).map(|own| own != other.digest)
+        self.shared.digests().at(other.index).map(|digest| digest != other.digest)
     }
 
     /// How often this manager has got a new leader since it started.
@@ -666,7 +667,7 @@ impl LeaderRetry {
         if Instant::now() >= self.deadline {
             return false;
         }
-        let another = self.metrics.wait_until(|now| now.current_leader != self.leader);
+        let another = self.metrics.wait_until(|metrics| metrics.current_leader != self.leader);
         // The caller tries again in both cases: when there is a new leader, and after the delay.
         let _ = timeout(RETRY_DELAY, another).await;
         self.leader = self.metrics.borrow_watched().current_leader;

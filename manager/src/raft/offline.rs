@@ -108,8 +108,8 @@ impl OfflineStore {
         let entry = Entry { log_id: log_id(at), payload: EntryPayload::Normal(command) };
         // Check first whether the command would be refused. In that case, uncommitted entries must
         // not be applied, because other managers may still discard them.
-        if let Some(Err(refused)) = self.machine.dry_run(&entry)? {
-            return Ok(Err(refused));
+        if let Some(Err(rejection)) = self.machine.dry_run(&entry)? {
+            return Ok(Err(rejection));
         }
         self.machine.replay(u64::MAX)?;
         // The entry is in no log, because the new cluster's log begins after it.

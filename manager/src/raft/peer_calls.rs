@@ -50,11 +50,11 @@ impl PeerCalls {
     }
 
     fn check_recipient(&self, member: u64) -> Result<(), Status> {
-        let own = self.0.identity().member;
-        if member == own {
+        let own_id = self.0.identity().member;
+        if member == own_id {
             Ok(())
         } else {
-            Err(Status::failed_precondition(format!("this is member {own}, not {member}")))
+            Err(Status::failed_precondition(format!("this is member {own_id}, not {member}")))
         }
     }
 

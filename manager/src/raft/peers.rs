@@ -255,7 +255,7 @@ impl Peers {
         &self,
         member: u64,
         peer: &Peer,
-        question: v1::ScopedAuditQuestion,
+        query: v1::ScopedAuditQuestion,
     ) -> Result<v1::AuditAnswer, Status> {
         // Nobody should wait that long for a manager that is off.
         let probe = |mut client: PeerClient<Channel>| async move {
@@ -267,7 +267,7 @@ impl Peers {
                 .await
         };
         self.request(member, peer, probe).await?;
-        let ask = |mut client: PeerClient<Channel>| async move { client.ask_audit(question).await };
+        let ask = |mut client: PeerClient<Channel>| async move { client.ask_audit(query).await };
         match self.call(member, peer, Lane::Snapshot, expire_after(AUDIT_TIMEOUT), ask).await {
             Err(PeerError::Status(status)) => Err(status),
             answer => answer.map_err(|error| Status::unavailable(error.to_string())),
@@ -303,8 +303,9 @@ impl Peers {
         };
         // Prefer the address in the replicated state, because it is current. `peer` may still have
         // the address with which the manager joined.
-        let known = shared.state().members().get(&member).map(|member| member.address.clone());
-        let address = known.unwrap_or_else(|| peer.address.clone());
+        let current_address =
+            shared.state().members().get(&member).map(|member| member.address.clone());
+        let address = current_address.unwrap_or_else(|| peer.address.clone());
         let mut connections = self.inner.connections.lock();
         let cached = connections.get(&(member, lane));
         if let Some(connection) =

@@ -26,8 +26,8 @@ pub async fn resign_when_stalled(replica: RaftHandle) {
         let watching_since = Instant::now();
         loop {
             // A follower, or a leader without others, need not wake up for this.
-            let leads_others = server.wait_until(|now| {
-                now.state.is_leader() && now.membership_config.nodes().count() > 1
+            let leads_others = server.wait_until(|metrics| {
+                metrics.state.is_leader() && metrics.membership_config.nodes().count() > 1
             });
             if leads_others.await.is_err() {
                 return;
@@ -70,9 +70,9 @@ async fn resign(replica: &RaftHandle) {
     // With the longest log, this manager would win the election again.
     settings.elect(false);
     replica.peers().set_muted(true);
-    let own = replica.identity().member;
+    let own_id = replica.identity().member;
     replica
-        .wait_status(SILENCE_TIMEOUT, |status| status.leader.is_some_and(|leader| leader != own))
+        .wait_status(SILENCE_TIMEOUT, |status| status.leader.is_some_and(|leader| leader != own_id))
         .await;
     replica.peers().set_muted(false);
     settings.elect(true);
