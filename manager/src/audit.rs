@@ -93,7 +93,7 @@ const UNAUTHENTICATED_INTERVAL: Duration = Duration::from_secs(10);
 /// once an hour, and when it starts or stops.
 const NODE_LINE_INTERVAL: Duration = Duration::from_secs(600);
 
-/// So many names and versions fit into one line.
+/// The number of names and versions that fit into one line.
 const SAME_VALUES_PER_LINE: usize = 4_000;
 /// How many reads of one node are logged in a burst.
 const READ_BURST: u32 = 100_000;

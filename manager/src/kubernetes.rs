@@ -192,6 +192,7 @@ impl KubernetesApi {
             .map(drop)
     }
 
+    /// Builds the ConfigMap for `record`.
     /// A key without a value is left out, because the pod of a node starts as soon as the keys are there.
     fn config_map(&self, record: &ClusterRecord) -> Value {
         let ClusterRecord { creator, cluster, root, incarnation } = record;

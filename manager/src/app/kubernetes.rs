@@ -35,6 +35,8 @@ pub(super) async fn join_or_create(
     }
 }
 
+/// Fails if the cluster was recovered or restored without this manager.
+///
 /// Two managers from before a recovery would form a second cluster behind the same Service.
 pub(super) async fn refuse_superseded(
     api: &KubernetesApi,

@@ -73,7 +73,7 @@ pub(super) struct QueueState {
     pub(super) reads_paid_until: HashMap<NodeId, Instant>,
     /// What the thread has to do besides writing the waiting lines.
     pub(super) request: WriterRequest,
-    /// How often the thread was asked to work, and how many of these requests it has handled.
+    /// The number of requests to the thread, and how many of them it has handled.
     pub(super) submitted: u64,
     pub(super) completed: u64,
     /// Since when the thread waits for the disk. `None` if it has nothing to do.

@@ -15,11 +15,11 @@ use crate::manager::Manager;
 
 /// How often this manager checks whether it is the leader, and whether the root CA is new.
 const CHECK_INTERVAL: Duration = Duration::from_millis(500);
-/// How often it asks Kubernetes if nothing has changed.
+/// How often the leader asks Kubernetes if nothing has changed.
 const RECONCILE_INTERVAL: Duration = Duration::from_secs(30);
 const RETRY_DELAY: Duration = Duration::from_secs(2);
 
-/// Does nothing outside Kubernetes.
+/// Publishes the root CA, and removes nodes without a machine. Does nothing outside Kubernetes.
 pub(crate) async fn reconcile_kubernetes(manager: Arc<Manager>, by: Authorized<OwnWork>) {
     let Some(api) = &manager.kubernetes else { return };
     let mut published: Option<(Vec<u8>, Instant)> = None;

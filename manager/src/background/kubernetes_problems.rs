@@ -12,11 +12,12 @@ use crate::kubernetes::{ApiError, KubernetesApi};
 use crate::manager::Manager;
 
 const SURVEY_INTERVAL: Duration = Duration::from_secs(15);
+/// How long a problem has to last before it is reported.
 /// A new machine needs some time to pull the image and join, and a chart to create all of its objects.
 const GRACE_PERIOD: Duration = Duration::from_secs(45);
 const MAX_LISTED_MACHINES: usize = 100;
 
-/// Does nothing outside Kubernetes.
+/// Keeps `Manager::kubernetes_problems` up to date. Does nothing outside Kubernetes.
 pub(crate) async fn survey_kubernetes(manager: Arc<Manager>, by: Authorized<OwnWork>) {
     let Some(api) = &manager.kubernetes else { return };
     let mut first_seen = BTreeMap::<_, Instant>::new();
@@ -70,6 +71,7 @@ async fn survey(manager: &Manager, by: &Authorized<OwnWork>, api: &KubernetesApi
     problems
 }
 
+/// Reports the machines that should have a node, but whose node has not joined.
 /// A node that has joined and is offline now has its own line in the status.
 async fn missing_nodes(
     api: &KubernetesApi,

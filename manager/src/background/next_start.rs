@@ -52,7 +52,7 @@ pub(crate) struct StartCheck {
 }
 
 impl StartCheck {
-    /// A start has just read the whole database.
+    /// Counts the database as verified, because the start has just read all of it.
     pub(crate) fn new(
         store: &Store,
         key_file: PathBuf,
@@ -88,6 +88,7 @@ impl StartCheck {
     }
 }
 
+/// Returns a problem if the key file would not open the store at the next start.
 /// `next` is the key file of the next start, if it differs from `current`.
 fn check_key_file(store: &Store, current: &Path, next: Option<&Path>) -> Option<Problem> {
     let sealed = store.as_sealed();
@@ -123,6 +124,7 @@ fn check_key_file(store: &Store, current: &Path, next: Option<&Path>) -> Option<
     Some(blocker(text, "keyhole cluster rotate-store-keys --wait"))
 }
 
+/// Returns a problem if a restore has dropped autolock. Clears the marker once autolock is on.
 fn lost_autolock(store: &Store) -> Option<Problem> {
     store.local_get(LOST_AUTOLOCK).ok().flatten()?;
     if store.as_sealed().is_locked() {

@@ -113,6 +113,7 @@ fn load_factor(state: &State, service: ServiceId) -> f64 {
     state.tasks_of_service(service).count() as f64 / TASKS_PER_INTERVAL
 }
 
+/// Assesses a rollout, evicts the pods that are due, and returns the next step.
 /// `None` if a command has changed the rollout meanwhile.
 async fn advance(
     manager: &Manager,

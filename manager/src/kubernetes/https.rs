@@ -54,6 +54,7 @@ impl ApiServer {
         })
     }
 
+    /// Reads a file of this pod's service account.
     /// Kubernetes replaces these files from time to time, so they are read for each call.
     pub(super) fn account_file(&self, name: &str) -> Result<String, ApiError> {
         let path = self.account_dir.join(name);

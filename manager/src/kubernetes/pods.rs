@@ -17,12 +17,12 @@ const STATUS_LAG_NANOS: u64 = 2_000_000_000;
 #[derive(Debug, Clone)]
 pub(crate) enum PodLookup {
     Found(PodStatus),
-    /// It is deleted, or being deleted.
+    /// The pod is deleted, or being deleted.
     Gone,
     Forbidden,
 }
 
-/// Kubernetes rounds all times down to seconds.
+/// The status of an existing pod. Kubernetes rounds all times down to seconds.
 #[derive(Debug, Clone)]
 pub(crate) struct PodStatus {
     pub(crate) is_job: bool,
@@ -55,6 +55,7 @@ impl KubernetesApi {
         }
     }
 
+    /// Returns whether RBAC lets this manager evict pods in `namespace`.
     /// A refused eviction does not tell this: an admission webhook refuses with the same status as RBAC.
     pub(crate) async fn may_evict(&self, namespace: &str) -> Result<bool, ApiError> {
         let eviction = json!({"namespace": namespace, "verb": "create", "resource": "pods", "subresource": "eviction"});

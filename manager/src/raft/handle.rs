@@ -603,7 +603,7 @@ impl RaftHandle {
         self.shared.digests().at(other.index).map(|digest| digest != other.digest)
     }
 
-    /// How often this manager has got a new leader since it started.
+    /// The number of leader changes that this manager has seen since it started.
     #[must_use]
     pub fn leader_changes(&self) -> u64 {
         self.leaders.get()

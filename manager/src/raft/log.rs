@@ -38,7 +38,7 @@ impl LogStore {
         Self { check: Some(check), ..self }
     }
 
-    /// Counts the leaders that this manager has followed, and how often it became the leader itself.
+    /// Counts the leaders that this manager has followed, and the terms in which it has led.
     #[must_use]
     pub fn leaders(&self) -> Counter {
         self.leaders.clone()

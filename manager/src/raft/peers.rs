@@ -114,7 +114,7 @@ impl PeerAcknowledgement {
             *self = Self { term, ..Self::default() };
         }
         match at {
-            // An old refusal that arrived late may have set `members_with_reverted_logs` by mistake. This answer
+            // An old refusal that arrived late may have set `log_reverted` by mistake. This answer
             // corrects the mistake.
             Ok(index) if index >= self.index => {
                 self.index = index;
@@ -328,7 +328,7 @@ impl Peers {
     /// A single timeout does not prove that the connection is dead.
     ///
     /// If `answer` says that this manager was removed from the cluster, the reason is kept for
-    /// [`Self::removed_status`].
+    /// [`Self::removed`].
     fn drop_if_dead<R>(&self, connection: &Arc<PeerConnection>, answer: &Result<R, PeerError>) {
         let is_dead = match answer {
             Ok(_) => false,

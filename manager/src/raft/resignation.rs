@@ -18,7 +18,7 @@ const SILENCE_TIMEOUT: Duration = Duration::from_secs(5);
 const MIN_BACKOFF: Duration = Duration::from_secs(60);
 const MAX_BACKOFF: Duration = Duration::from_secs(960);
 
-/// Runs until Raft stops.
+/// Steps down whenever this leader is stalled. Runs until Raft stops.
 pub async fn resign_when_stalled(replica: RaftHandle) {
     let mut delay = MIN_BACKOFF;
     let mut server = replica.raft().server_metrics();
@@ -60,6 +60,8 @@ fn should_resign(status: &RaftStatus) -> bool {
     status.is_leader && working + 1 < majority && answering.len() >= majority
 }
 
+/// Stays silent until the others have elected a new leader, or until [`SILENCE_TIMEOUT`].
+///
 /// A transfer of leadership would need a follower with the whole log, which is just what is missing.
 async fn resign(replica: &RaftHandle) {
     tracing::warn!(
