@@ -48,7 +48,9 @@ fn write_frame(
 ) -> Result<Option<usize>, StoreError> {
     draft.leave_room()?;
     for (count, ScannedRow { key, row, is_repeat }) in (1..).zip(scan) {
-        if draft.put(store::EncodedRow { again: is_repeat, ..encoded_row(key, row.as_ref()) })? {
+        let wrote_frame =
+            draft.put(store::EncodedRow { again: is_repeat, ..encoded_row(key, row.as_ref()) })?;
+        if wrote_frame {
             return Ok(Some(count));
         }
     }

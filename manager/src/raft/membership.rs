@@ -36,6 +36,7 @@ pub async fn reconcile_membership(replica: RaftHandle) {
         last_seen = Some(now);
         metrics.borrow_and_update();
         applied.borrow_and_update();
+
         let votes = replica.lock_membership().await;
         let status = replica.status();
         let step = if status.is_leader {
@@ -57,12 +58,13 @@ pub async fn reconcile_membership(replica: RaftHandle) {
             continue;
         }
         drop(votes);
+
         // Changes of `metrics` show a leader how far its learners have caught up. But `metrics`
         // also change with each tick of Raft's clock. So a leader without learners does not wait
         // for these changes.
-        let learners = status.members.values().any(|(_, votes)| !votes);
+        let has_learners = status.members.values().any(|(_, is_voter)| !is_voter);
         tokio::select! {
-            moved = metrics.changed(), if behind || status.is_leader && learners => {
+            moved = metrics.changed(), if behind || (status.is_leader && has_learners) => {
                 if moved.is_err() { return }
                 behind = false;
             }
@@ -76,11 +78,12 @@ fn members(status: &RaftStatus) -> RaftMembers {
     let leader = status.member;
     let joint = status.joint;
     let mut members = RaftMembers { leader, joint, ..RaftMembers::default() };
-    for (id, (_, votes)) in &status.members {
-        match votes {
-            true => members.voters.insert(*id),
-            false => members.learners.insert(*id),
-        };
+    for (id, (_, is_voter)) in &status.members {
+        if *is_voter {
+            members.voters.insert(*id);
+        } else {
+            members.learners.insert(*id);
+        }
     }
     members.caught_up =
         members.learners.iter().copied().filter(|id| is_caught_up(status, *id)).collect();

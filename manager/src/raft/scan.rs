@@ -54,7 +54,11 @@ impl RowScan {
         let mut rows = Vec::with_capacity(self.shared.tip().rows + BATCH_ROWS);
         let mut changed = std::collections::BTreeMap::new();
         for ScannedRow { key, row, is_repeat } in &mut self {
-            if is_repeat { drop(changed.insert(key, row)) } else { rows.extend(row) }
+            if is_repeat {
+                changed.insert(key, row);
+            } else {
+                rows.extend(row);
+            }
         }
         rows.retain(|row| !changed.contains_key(&row.key()));
         rows.extend(changed.into_values().flatten());
@@ -69,8 +73,8 @@ impl RowScan {
         let mut tip = self.shared.tip();
         let changed = Vec::from_iter(tip.changed.take().unwrap_or_default());
         // If rows change faster than they are read, the changes have to wait once.
-        let is_converging =
-            self.last_reread.replace(changed.len()).is_none_or(|before| changed.len() < before);
+        let is_converging = self.last_reread.is_none_or(|before| changed.len() < before);
+        self.last_reread = Some(changed.len());
         if is_converging && changed.len() > BATCH_ROWS {
             tip.changed = Some(BTreeSet::new());
             self.keys = changed.into_iter();

@@ -103,10 +103,14 @@ fn health_in(health: v1::ReplicaHealth) -> Health {
 }
 
 fn status_in(exit: &v1::ExitReport) -> ExitStatus {
+    if exit.is_stopped {
+        return ExitStatus::Stopped;
+    }
+    if exit.is_out_of_memory {
+        return ExitStatus::OutOfMemory;
+    }
     let status = exit.status.map(std::process::ExitStatus::from_raw);
     match (status.and_then(|status| status.code()), status.and_then(|status| status.signal())) {
-        _ if exit.is_stopped => ExitStatus::Stopped,
-        _ if exit.is_out_of_memory => ExitStatus::OutOfMemory,
         (Some(code), _) => ExitStatus::Code(code),
         (None, Some(signal)) => ExitStatus::Signal(signal),
         (None, None) => ExitStatus::Unknown,

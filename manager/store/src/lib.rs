@@ -48,7 +48,6 @@ use std::time::Duration;
 pub type OnWritten = Box<dyn FnOnce(Result<(), StoreError>) + Send>;
 
 /// Returns the callback for a change that nobody waits for.
-#[must_use]
 pub fn ignore_outcome() -> OnWritten {
     Box::new(|_outcome| ())
 }
