@@ -39,7 +39,7 @@ pub(crate) struct DueDate {
 
 impl DueDate {
     /// Whether this has been due at every call for at least `delay`. A restart resets the wait.
-    pub(crate) fn is_certain(&mut self, is_due: bool, delay: Duration) -> bool {
+    pub(crate) fn debounce(&mut self, is_due: bool, delay: Duration) -> bool {
         if !is_due {
             self.since = None;
             return false;

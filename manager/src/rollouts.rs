@@ -65,14 +65,14 @@ pub(crate) async fn observe<A: Action>(
     services: &[ServiceId],
     purpose: Purpose,
 ) -> Vec<ObservedRollout> {
-    let mut all = manager.view(by, |state| unobserved(state, services));
-    if all.is_empty() {
-        return all;
+    let mut rollouts = manager.view(by, |state| unobserved(state, services));
+    if rollouts.is_empty() {
+        return rollouts;
     }
     let sessions = ClusterSessions::gather(manager, BTreeSet::new()).await;
-    for chunk in all.chunks_mut(SERVICES_PER_POLL) {
+    for chunk in rollouts.chunks_mut(SERVICES_PER_POLL) {
         let nodes = nodes_to_poll(chunk, &sessions);
-        let questions: BTreeMap<ServiceId, v1::HealthQuestion> = manager.view(by, |state| {
+        let health_requests: BTreeMap<ServiceId, v1::HealthQuestion> = manager.view(by, |state| {
             chunk
                 .iter()
                 .filter_map(|observed| {
@@ -83,19 +83,19 @@ pub(crate) async fn observe<A: Action>(
                 })
                 .collect()
         });
-        let question = v1::ReadsQuestion {
-            health: questions.values().cloned().collect(),
+        let request = v1::ReadsQuestion {
+            health: health_requests.values().cloned().collect(),
             ..Default::default()
         };
         let now = clock::now();
-        let answers = node_reports::poll_nodes(manager, question, &nodes).await;
+        let answers = node_reports::poll_nodes(manager, request, &nodes).await;
         for observed in chunk {
-            let Some(question) = questions.get(&observed.rollout.service) else { continue };
+            let Some(request) = health_requests.get(&observed.rollout.service) else { continue };
             observed.observation.now = now;
             manager.view(by, |state| {
                 for (node, answer) in answers.iter() {
                     if let Some(report) =
-                        answer.health.iter().find(|report| report.service == question.service)
+                        answer.health.iter().find(|report| report.service == request.service)
                     {
                         records::add_report(state, observed, node, report);
                     }
@@ -103,22 +103,22 @@ pub(crate) async fn observe<A: Action>(
             });
         }
     }
-    pods::add_statuses(manager, by, &mut all).await;
-    all
+    pods::add_statuses(manager, by, &mut rollouts).await;
+    rollouts
 }
 
 /// Also moves the disconnected nodes from `silent` to `offline`.
 fn nodes_to_poll(rollouts: &mut [ObservedRollout], sessions: &ClusterSessions) -> BTreeSet<NodeId> {
     let mut connected = BTreeSet::new();
     let mut behind = BTreeSet::new();
-    for ObservedRollout { rollout, observation: seen, .. } in rollouts {
-        for node in std::mem::take(&mut seen.unresponsive) {
+    for ObservedRollout { rollout, observation, .. } in rollouts {
+        for node in std::mem::take(&mut observation.unresponsive) {
             let session = sessions.view(node);
             if !session.connected {
-                seen.offline.insert(node);
+                observation.offline.insert(node);
                 continue;
             }
-            seen.unresponsive.insert(node);
+            observation.unresponsive.insert(node);
             connected.insert(node);
             if session.revision < rollout.change.revision {
                 behind.insert(node);

@@ -102,7 +102,7 @@ impl Retention {
         files.retain(|(number, _)| *number < current.number());
         let mut expired = self.count_expired(&files)?;
         let removal_delay = self.removal_delay();
-        if !self.expired.is_certain(expired > 0, removal_delay) {
+        if !self.expired.debounce(expired > 0, removal_delay) {
             expired = 0;
         }
         let kept = files.split_off(expired);

@@ -34,13 +34,13 @@ enum QueryInput {
 pub(crate) async fn query_local<A: Action>(
     manager: &Manager,
     by: &Authorized<A>,
-    question: &v1::AuditQuestion,
+    request: &v1::AuditQuestion,
     scope: &Scope,
 ) -> Result<v1::AuditAnswer, Status> {
     let _permit = manager.audit_scans.acquire().await;
     let (index, query, input) = manager.view(by, |state| {
-        let query = Query::new(state, question_in(question), scope.clone());
-        prepare(state, question).map(|input| (state.index(), query, input))
+        let query = Query::new(state, filter_in(request), scope.clone());
+        prepare(state, request).map(|input| (state.index(), query, input))
     })?;
     let is_written = manager.wait_applied(by, index, WRITE_TIMEOUT).await
         && manager.audit.write_error().is_none();
@@ -77,9 +77,9 @@ pub(crate) async fn query_local<A: Action>(
             })
         }
         QueryInput::Tail => {
-            let question = question.clone();
+            let request = request.clone();
             let scope = scope.clone();
-            spawn_scan(move || audit::tail(&files.0, &question, &scope)).await?
+            spawn_scan(move || audit::tail(&files.0, &request, &scope)).await?
         }
     };
     if !is_written {
@@ -88,14 +88,14 @@ pub(crate) async fn query_local<A: Action>(
     Ok(answer)
 }
 
-fn prepare(state: &State, question: &v1::AuditQuestion) -> Result<QueryInput, Status> {
-    Ok(match question.kind() {
+fn prepare(state: &State, request: &v1::AuditQuestion) -> Result<QueryInput, Status> {
+    Ok(match request.kind() {
         AuditKind::Changes => QueryInput::Changes,
         AuditKind::Reads => QueryInput::Reads(SecretNames::from_state(state)),
         AuditKind::Unused => QueryInput::Unused(SecretNames::from_state(state)),
         AuditKind::Exposed => QueryInput::Exposed(DeliverySnapshot::from_state(
             state,
-            non_empty(&question.service).as_deref(),
+            non_empty(&request.service).as_deref(),
         )),
         AuditKind::Access => QueryInput::Access(DeliverySnapshot::from_state(state, None)),
         AuditKind::Tail => QueryInput::Tail,
@@ -119,15 +119,15 @@ fn non_empty(text: &str) -> Option<String> {
     (!text.is_empty()).then(|| text.to_owned())
 }
 
-fn question_in(question: &v1::AuditQuestion) -> QueryFilter {
+fn filter_in(request: &v1::AuditQuestion) -> QueryFilter {
     QueryFilter {
-        since: question.since,
-        until: (question.until != 0).then_some(question.until),
-        secret: non_empty(&question.secret),
-        secret_id: non_empty(&question.secret_id),
-        service: non_empty(&question.service),
-        node: non_empty(&question.node),
-        actor: non_empty(&question.actor),
+        since: request.since,
+        until: (request.until != 0).then_some(request.until),
+        secret: non_empty(&request.secret),
+        secret_id: non_empty(&request.secret_id),
+        service: non_empty(&request.service),
+        node: non_empty(&request.node),
+        actor: non_empty(&request.actor),
     }
 }
 

@@ -27,8 +27,8 @@ pub struct Denial {
 }
 
 impl Denial {
-    pub(super) fn new(code: Code, why: impl Into<String>) -> Self {
-        Self { code, reason: why.into(), removed_manager: None }
+    pub(super) fn new(code: Code, reason: impl Into<String>) -> Self {
+        Self { code, reason: reason.into(), removed_manager: None }
     }
 }
 
@@ -103,7 +103,7 @@ fn remote_operator(
     state: &State,
     act: Option<ActionKind>,
 ) -> Result<(NodeId, Scope), Denial> {
-    let denied = |why: String| Denial::new(Code::PermissionDenied, why);
+    let denied = |reason: String| Denial::new(Code::PermissionDenied, reason);
     let identity = unexpired_identity(caller, state)?;
     if identity.role != Role::Operator {
         return Err(denied(format!("a {}'s certificate is not an operator's", identity.role)));
@@ -190,8 +190,8 @@ impl Subject for MemberNode {
                 }
             })?;
         if identity.role != Role::Node {
-            let why = format!("a {}'s certificate is not a node's", identity.role);
-            return Err(Denial::new(Code::PermissionDenied, why));
+            let reason = format!("a {}'s certificate is not a node's", identity.role);
+            return Err(Denial::new(Code::PermissionDenied, reason));
         }
         let id = member_id(identity, state)?;
         match caller {
@@ -227,10 +227,10 @@ impl Subject for MemberManager {
         if state.cluster().is_none() {
             return Ok(Self { member: 0 });
         }
-        let known = state.members().values().find(|member| member.node.as_str() == identity.id);
-        known.map(|member| Self { member: member.id }).ok_or_else(|| {
-            let why = format!("manager {} is not a member of this cluster", identity.id);
-            Denial::new(Code::PermissionDenied, why)
+        let member = state.members().values().find(|member| member.node.as_str() == identity.id);
+        member.map(|member| Self { member: member.id }).ok_or_else(|| {
+            let reason = format!("manager {} is not a member of this cluster", identity.id);
+            Denial::new(Code::PermissionDenied, reason)
         })
     }
 }
@@ -253,8 +253,8 @@ impl RaftPeer {
 impl Subject for RaftPeer {
     fn admit(caller: &Caller, state: &State, _: Option<ActionKind>) -> Result<Self, Denial> {
         let identity = manager_identity(caller, state)?;
-        let known = state.members().values().find(|member| member.node.as_str() == identity.id);
-        Ok(Self { demoted: known.filter(|member| !member.voter).map(|member| member.id) })
+        let member = state.members().values().find(|member| member.node.as_str() == identity.id);
+        Ok(Self { demoted: member.filter(|member| !member.voter).map(|member| member.id) })
     }
 }
 
@@ -274,8 +274,8 @@ fn manager_identity<'a>(caller: &'a Caller, state: &State) -> Result<&'a PeerIde
         }),
         Role::Manager => Ok(identity),
         role => {
-            let why = format!("a {role}'s certificate is not a manager's");
-            Err(Denial::new(Code::PermissionDenied, why))
+            let reason = format!("a {role}'s certificate is not a manager's");
+            Err(Denial::new(Code::PermissionDenied, reason))
         }
     }
 }
@@ -405,8 +405,9 @@ fn member_id(identity: &PeerIdentity, state: &State) -> Result<NodeId, Denial> {
     id.ok_or_else(|| {
         let role = identity.role;
         let id = &identity.id;
-        let why = format!("{role} {id} is not a member of this cluster (any more); join it again");
-        Denial::new(Code::PermissionDenied, why)
+        let reason =
+            format!("{role} {id} is not a member of this cluster (any more); join it again");
+        Denial::new(Code::PermissionDenied, reason)
     })
 }
 

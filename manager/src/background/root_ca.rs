@@ -148,12 +148,11 @@ fn next_step(
         timestamp_from_secs(deadlines.expiry(cluster)),
         timestamp_from_secs(renewable_until()),
     );
-    let new_ca =
-        deadlines.new_ca.is_certain(expires_soon, CLOCK_SETTLE_DELAY) || cluster.new_ca_due;
+    let new_ca = deadlines.new_ca.debounce(expires_soon, CLOCK_SETTLE_DELAY) || cluster.new_ca_due;
     // Until the expiry is certain, each manager only distrusts these CAs locally, which is reversible.
     let former_cas = &cluster.former_cas;
     let all_expired = !former_cas.is_empty() && former_cas.iter().all(|former| former.until <= now);
-    let certain = deadlines.former_cas.is_certain(all_expired, CLOCK_SETTLE_DELAY) || !all_expired;
+    let certain = deadlines.former_cas.debounce(all_expired, CLOCK_SETTLE_DELAY) || !all_expired;
     if is_leader && new_ca {
         CaStep::NewCa
     } else if is_leader && certain && state.can_drop_former_cas(now) {

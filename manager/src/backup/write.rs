@@ -100,8 +100,8 @@ fn recipient(text: &str) -> Result<Box<dyn age::Recipient + Send>, String> {
         // Show only the beginning, which is the same for all keys of a kind. Show nothing of another
         // text, because it may be a passphrase.
         let is_key = ["age1", "age-secret-key-"].iter().any(|start| lowercase.starts_with(start));
-        let shown = if is_key { 12 } else { 0 };
-        let beginning: String = text.chars().take(shown).collect();
+        let visible_chars = if is_key { 12 } else { 0 };
+        let beginning: String = text.chars().take(visible_chars).collect();
         let dots = if beginning == text { "" } else { "..." };
         format!(
             "recipient \"{beginning}{dots}\" is cut off or not an age recipient; an age recipient begins with age1"

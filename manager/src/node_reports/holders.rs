@@ -29,12 +29,13 @@ impl HolderReports {
     pub(crate) async fn gather(
         manager: &Manager,
         template: &v1::ReadsQuestion,
-        questions: BTreeMap<SecretId, BTreeSet<NodeId>>,
+        nodes_by_secret: BTreeMap<SecretId, BTreeSet<NodeId>>,
     ) -> Self {
         // Sessions first, so that no node answers from a view older than its confirmed revision.
-        let nodes = questions.values().flatten().copied().collect();
+        let nodes = nodes_by_secret.values().flatten().copied().collect();
         let sessions = ClusterSessions::gather(manager, nodes).await;
-        let answers = poll_per_secret(manager, template, questions.into_iter().collect()).await;
+        let answers =
+            poll_per_secret(manager, template, nodes_by_secret.into_iter().collect()).await;
         Self { sessions, answers }
     }
 
@@ -88,15 +89,15 @@ pub(crate) fn reported_holders<'a>(
 pub(crate) async fn poll_per_secret(
     manager: &Manager,
     template: &v1::ReadsQuestion,
-    questions: Vec<(SecretId, BTreeSet<NodeId>)>,
+    nodes_by_secret: Vec<(SecretId, BTreeSet<NodeId>)>,
 ) -> Vec<(SecretId, BTreeSet<NodeId>, NodeAnswers)> {
-    stream::iter(questions)
+    stream::iter(nodes_by_secret)
         .map(|(secret, nodes): (SecretId, BTreeSet<NodeId>)| async move {
             let answers = if nodes.is_empty() {
                 NodeAnswers::default()
             } else {
-                let question = v1::ReadsQuestion { secret: secret.to_string(), ..template.clone() };
-                super::poll_nodes(manager, question, &nodes).await
+                let request = v1::ReadsQuestion { secret: secret.to_string(), ..template.clone() };
+                super::poll_nodes(manager, request, &nodes).await
             };
             (secret, nodes, answers)
         })

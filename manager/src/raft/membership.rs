@@ -31,13 +31,13 @@ pub async fn reconcile_membership(replica: RaftHandle) {
     // `metrics` may be old. Then `status` may be old too, because it is read from `metrics`.
     let mut behind = false;
     loop {
-        let now = server.borrow_and_update().clone();
-        behind |= last_seen.as_ref() != Some(&now);
-        last_seen = Some(now);
+        let server_metrics = server.borrow_and_update().clone();
+        behind |= last_seen.as_ref() != Some(&server_metrics);
+        last_seen = Some(server_metrics);
         metrics.borrow_and_update();
         applied.borrow_and_update();
 
-        let votes = replica.lock_membership().await;
+        let membership_guard = replica.lock_membership().await;
         let status = replica.status();
         let step = if status.is_leader {
             replica.read(|state| state.membership_step(&members(&status)))
@@ -50,14 +50,14 @@ pub async fn reconcile_membership(replica: RaftHandle) {
         replica.raft().runtime_config().tick(!alone);
         if let Some(step) = step {
             let result = apply_step(&replica, step).await;
-            drop(votes);
+            drop(membership_guard);
             if let Err(reason) = result {
                 tracing::debug!(why = reason, "cannot change the membership yet");
                 tokio::time::sleep(RETRY_DELAY).await;
             }
             continue;
         }
-        drop(votes);
+        drop(membership_guard);
 
         // Changes of `metrics` show a leader how far its learners have caught up. But `metrics`
         // also change with each tick of Raft's clock. So a leader without learners does not wait

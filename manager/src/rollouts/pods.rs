@@ -26,7 +26,7 @@ pub(super) async fn add_statuses<A: Action>(
         .kubernetes
         .as_ref()
         .ok_or_else(|| "this manager does not run in Kubernetes".to_owned());
-    for ObservedRollout { rollout, observation: seen, .. } in rollouts {
+    for ObservedRollout { rollout, observation, .. } in rollouts {
         let (pods, evicts) = manager.view(by, |state| {
             let spec = state.services().get(&rollout.service).map(|service| &service.spec);
             let running = state.tasks_of_service(rollout.service).filter(|task| task.end.is_none());
@@ -34,20 +34,22 @@ pub(super) async fn add_statuses<A: Action>(
                 running.filter_map(|task| Some((task.id, task.pod.clone()?))).collect();
             if spec.is_some_and(|spec| !spec.pods.is_empty()) {
                 // Somebody has deleted the other pods, so their exits were deliberate.
-                seen.exits.retain(|exit| pods.contains_key(&exit.id.task));
-                seen.replicas.retain(|replica| pods.contains_key(&replica.id.task));
+                observation.exits.retain(|exit| pods.contains_key(&exit.id.task));
+                observation.replicas.retain(|replica| pods.contains_key(&replica.id.task));
             }
             (pods, spec.and_then(|spec| spec.on_rotate()) == Some(OnRotate::Restart))
         });
         if let Ok(client) = api
-            && let Err(error) = add_pod_statuses(client, &pods, evicts, seen).await
+            && let Err(error) = add_pod_statuses(client, &pods, evicts, observation).await
         {
             api = Err(sanitize(&error.to_string()));
         }
         if let Err(reason) = &api {
-            seen.exits.retain(|exit| !pods.contains_key(&exit.id.task));
-            for replica in
-                seen.replicas.iter_mut().filter(|replica| pods.contains_key(&replica.id.task))
+            observation.exits.retain(|exit| !pods.contains_key(&exit.id.task));
+            for replica in observation
+                .replicas
+                .iter_mut()
+                .filter(|replica| pods.contains_key(&replica.id.task))
             {
                 replica.health = Health::Unknown;
                 replica.detail = Some(reason.clone());
@@ -60,7 +62,7 @@ async fn add_pod_statuses(
     api: &KubernetesApi,
     pods: &BTreeMap<TaskId, Pod>,
     evicts: bool,
-    seen: &mut Observation,
+    observation: &mut Observation,
 ) -> Result<(), ApiError> {
     let calls = stream::iter(pods.clone())
         .map(|(task, pod)| async move { api.pod(&pod).await.map(|answer| (task, answer)) });
@@ -73,11 +75,11 @@ async fn add_pod_statuses(
             if api.may_evict(&namespace).await? {
                 evictable.insert(namespace);
             } else {
-                seen.is_without_pod_rights = true;
+                observation.is_without_pod_rights = true;
             }
         }
     }
-    seen.is_without_pod_rights |=
+    observation.is_without_pod_rights |=
         answers.values().any(|answer| matches!(answer, PodLookup::Forbidden));
     let platform = |task, status: &PodStatus| {
         if status.is_job {
@@ -90,15 +92,17 @@ async fn add_pod_statuses(
             Platform::Supervised
         }
     };
-    seen.replicas.retain(|replica| !matches!(answers.get(&replica.id.task), Some(PodLookup::Gone)));
-    seen.exits.retain(|exit| !matches!(answers.get(&exit.id.task), Some(PodLookup::Gone)));
-    for replica in &mut seen.replicas {
+    observation
+        .replicas
+        .retain(|replica| !matches!(answers.get(&replica.id.task), Some(PodLookup::Gone)));
+    observation.exits.retain(|exit| !matches!(answers.get(&exit.id.task), Some(PodLookup::Gone)));
+    for replica in &mut observation.replicas {
         if let Some(PodLookup::Found(status)) = answers.get(&replica.id.task) {
             replica.id.platform = platform(replica.id.task, status);
             set_health(replica, status);
         }
     }
-    for exit in &mut seen.exits {
+    for exit in &mut observation.exits {
         if let Some(PodLookup::Found(status)) = answers.get(&exit.id.task) {
             exit.id.platform = platform(exit.id.task, status);
             exit.is_restarted = !status.is_ready && status.is_past_start && !status.is_job;
