@@ -38,7 +38,8 @@ pub(crate) struct DueDate {
 }
 
 impl DueDate {
-    /// Whether this has been due at every call for at least `delay`. A restart resets the wait.
+    /// Records `is_due`, and returns whether it was true at every call for at least `delay`.
+    /// A restart resets the wait.
     pub(crate) fn debounce(&mut self, is_due: bool, delay: Duration) -> bool {
         if !is_due {
             self.since = None;

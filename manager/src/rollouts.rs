@@ -107,7 +107,8 @@ pub(crate) async fn observe<A: Action>(
     rollouts
 }
 
-/// Also moves the disconnected nodes from `silent` to `offline`.
+/// Returns the connected nodes that have received the changes of their rollouts. Also moves the
+/// disconnected nodes from `unresponsive` to `offline`.
 fn nodes_to_poll(rollouts: &mut [ObservedRollout], sessions: &ClusterSessions) -> BTreeSet<NodeId> {
     let mut connected = BTreeSet::new();
     let mut behind = BTreeSet::new();
