@@ -134,7 +134,10 @@ enum StartKind {
     WorkerRestart,
 }
 
+/// Starts all components, then answers the kernel until the FUSE connection ends. Locals such as
+/// the lock and the runtime must live until then.
 fn serve(config_fd: RawFd, mounter: MounterCommand) -> Result<(), WorkerError> {
+    // Take over from the supervisor and the previous worker.
     let inherited = WorkerInheritance::receive(config_fd)?;
     harden_process()?;
     let config: NodeConfig = serde_json::from_value(inherited.app)?;
@@ -142,6 +145,8 @@ fn serve(config_fd: RawFd, mounter: MounterCommand) -> Result<(), WorkerError> {
     let run = run_number(&inherited.key.map()?);
     let start_kind =
         if matches!(loaded, Ok(None)) { StartKind::NodeStart } else { StartKind::WorkerRestart };
+
+    // Load the node's identity, or join the cluster.
     let store = membership::open_store(&config.data_dir, start_kind)?;
     let _lock = membership::lock(&config.data_dir)?;
     let (runtime, metrics) = start_runtime(&config)?;
@@ -154,6 +159,7 @@ fn serve(config_fd: RawFd, mounter: MounterCommand) -> Result<(), WorkerError> {
     );
     let membership = runtime.block_on(joining)?;
 
+    // Restore the view and the record of reads.
     let root = Arc::new(CgroupRoot::find()?);
     let cgroups =
         TaskCgroups::open(root.clone(), &config.cgroup_parent, config.allow_delegated_parent)?;
@@ -171,6 +177,7 @@ fn serve(config_fd: RawFd, mounter: MounterCommand) -> Result<(), WorkerError> {
         runtime.handle(),
     );
 
+    // Adopt the FUSE connection, and start updating the view.
     let meter = Arc::new(RequestMeter::default());
     let containers = Arc::new(VolumeUsers::new(callers.clone(), root.clone()));
     let mounter = Mounter::new(mounter, inherited.mount);
@@ -190,6 +197,7 @@ fn serve(config_fd: RawFd, mounter: MounterCommand) -> Result<(), WorkerError> {
         .map_err(failed("start the sweeper"))?;
     view.updater.start().map_err(failed("start the view updater"))?;
 
+    // Set up the components that talk to the managers.
     let (health_monitor, health) =
         HealthMonitor::new(tracking.health_sources(root.clone(), &config));
     let (agent, agent_handle) = agent::agent(
@@ -218,6 +226,8 @@ fn serve(config_fd: RawFd, mounter: MounterCommand) -> Result<(), WorkerError> {
         agent_handle.managers(),
         agent_handle.ca(),
     );
+
+    // Assemble task control, metrics and the cleanup at shutdown.
     let pinger = (!session.resends()).then(|| mounter.clone());
     let reloader = tracking.reloader(root.clone(), agent_handle.clone());
     let tasks = TaskControl::new(root, cgroups, view.handle, agent_handle, mounter, containers);
@@ -239,6 +249,8 @@ fn serve(config_fd: RawFd, mounter: MounterCommand) -> Result<(), WorkerError> {
         waiting: waiting.clone(),
         mounter: pinger,
     };
+
+    // Start the agent and the socket servers.
     let info = NodeInfo { membership, mount: config.mount.clone(), worker_starts };
     let WorkerInheritance { listener: control, credentials, plugins, .. } = inherited;
     let sockets = ListeningSockets { control, credentials, plugins };
@@ -247,6 +259,8 @@ fn serve(config_fd: RawFd, mounter: MounterCommand) -> Result<(), WorkerError> {
     runtime
         .block_on(async { components.start() })
         .map_err(failed("start the thread for reloads"))?;
+
+    // Serve the filesystem.
     report_ready(inherited.reporter, meter, waiting)?;
     metrics.set_report(report);
     tracing::info!(worker_starts, "serving");

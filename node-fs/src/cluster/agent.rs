@@ -25,6 +25,7 @@ use tokio::sync::{mpsc, oneshot, watch};
 pub use assembly::{StreamError, decode_stream};
 use backoff::Backoff;
 use failover::{SilenceLimits, addresses};
+use session::SessionEnd;
 use task_calls::PendingTaskCalls;
 
 use self::unknown_services::UnknownServices;
@@ -281,6 +282,7 @@ pub fn agent(
     // worker exited. Then the task is missing in the next assignment, and the agent claims the task
     // again.
     let task_calls = PendingTaskCalls::new(updater.tasks().values().map(|task| task.id));
+
     let agent = Agent {
         membership,
         updater,
@@ -327,7 +329,7 @@ impl Agent {
             let started = Instant::now();
             let (served, error) = match failover::next(&known, last.as_deref()) {
                 Some(addr) => {
-                    let (last_addr, served, error) = self.session(addr).await;
+                    let SessionEnd { last_addr, served, error } = self.session(addr).await;
                     self.silence_limits.on_stream_closed(&last_addr, started.elapsed());
                     last = Some(last_addr);
                     (served, error)
@@ -337,6 +339,7 @@ impl Agent {
             if let AgentError::ShuttingDown(_) = error {
                 return;
             }
+
             self.updater.detach();
             self.report_disconnect(&error);
             self.suspected |= matches!(error, AgentError::DuplicateIdentity { .. });
@@ -345,6 +348,7 @@ impl Agent {
                 // A removed node must not show secrets any longer.
                 self.updater.revoke_all("this node was removed from the cluster".to_owned());
             }
+
             if served {
                 backoff.reset();
             }

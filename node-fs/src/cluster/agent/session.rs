@@ -83,12 +83,15 @@ struct Link {
     since: Instant,
 }
 
-/// The result of a call that the node created while it was reading the stream.
+/// The result of a call that ran in the background while the node read the stream.
 enum FinishedCall {
     TaskCall(CallResult),
-    /// A report of the revision that the node shows. The fields are the number of the stream and
-    /// the reported revision. The revision is `None` if the report failed.
-    Reported(u64, Option<Revision>),
+    /// A report of the revision that the node shows, made on the stream with this number.
+    /// `revision` is `None` if the report failed.
+    Reported {
+        stream: u64,
+        revision: Option<Revision>,
+    },
     /// A report of the audit log's head. `None` if the report failed.
     Audited(Option<ChainHead>),
     /// A report of reads has ended, whatever its result.
@@ -97,18 +100,53 @@ enum FinishedCall {
     Connected(Box<Result<ConnectedManager, AgentError>>),
 }
 
+/// The state of a session's background calls. At most one of each kind runs at a time.
+#[derive(Default)]
+struct BackgroundCalls {
+    /// The number of the current stream, to recognise late results from an earlier one.
+    stream: u64,
+    /// The last revision that was reported on the current stream.
+    reported: Option<Revision>,
+    reporting_revision: bool,
+    reporting_audit: bool,
+    reporting_reads: bool,
+    connecting: bool,
+}
+
+impl BackgroundCalls {
+    /// Makes the node report its revision again, because a new manager may not know what the
+    /// previous one was told.
+    fn reset_for_new_stream(&mut self) {
+        self.stream += 1;
+        self.reported = None;
+        self.reporting_revision = false;
+    }
+
+    fn spawn_connect(&mut self, connector: Connector, work: &mut JoinSet<FinishedCall>) {
+        work.spawn(async { FinishedCall::Connected(Box::new(connector.run().await)) });
+        self.connecting = true;
+    }
+}
+
+/// How a session has ended.
+pub(super) struct SessionEnd {
+    /// The address of the last manager.
+    pub(super) last_addr: String,
+    /// Whether any assignment was shown.
+    pub(super) served: bool,
+    pub(super) error: AgentError,
+}
+
 impl Agent {
     /// Follows a stream of the manager at `addr`. If the node then changes to another manager,
     /// follows the stream of that manager. Ends only with an error.
-    ///
-    /// Returns the address of the last manager, whether any assignment was shown, and the error.
-    pub(super) async fn session(&mut self, addr: &str) -> (String, bool, AgentError) {
+    pub(super) async fn session(&mut self, addr: &str) -> SessionEnd {
         let mut current_addr = addr.to_owned();
         let mut served = false;
         let Err(error) = self.run_session(&mut current_addr, &mut served).await;
         self.task_calls.reset_in_flight();
         self.held = None;
-        (current_addr, served, error)
+        SessionEnd { last_addr: current_addr, served, error }
     }
 
     async fn run_session(
@@ -119,24 +157,19 @@ impl Agent {
         let connected = self.connector(vec![current_addr.clone()]).run().await?;
         let mut link = self.open(connected, OPEN_TIMEOUT).await?;
         self.on_stream_open(&link.addr);
-        let mut is_connecting = false;
+
+        let mut calls = BackgroundCalls::default();
         let mut failback = Box::pin(sleep(failback_delay()));
         let updater = self.updater.clone();
         let mut work = JoinSet::new();
         let mut retry = interval(RETRY_DELAY);
         retry.set_missed_tick_behavior(MissedTickBehavior::Delay);
-        // A new manager may not know which revision the node has reported to the previous manager.
-        // So the node reports the shown revision again on each new stream.
-        let mut stream = 0;
-        let mut reported = None;
-        let mut reporting = false;
-        let mut reporting_audit = false;
-        let mut reporting_reads = false;
         let reads = self.reads.clone();
+
         loop {
             current_addr.clone_from(&link.addr);
             self.spawn_task_calls(&link.client, &mut work);
-            let known = *self.confirmed_head.borrow();
+            let confirmed = *self.confirmed_head.borrow();
             tokio::select! {
                 chunk = link.chunks.message() => match chunk {
                     Ok(Some(v1::AssignmentPart { question: Some(question), .. })) => {
@@ -149,73 +182,95 @@ impl Agent {
                     result => return Err(closed_error(&link.addr, result)),
                 },
                 request = self.requests.recv() => self.task_calls.enqueue(request.ok_or(UpdaterGone)?),
-                shown = updater.next_revision(reported), if *served && !reporting => {
-                    reporting = true;
-                    work.spawn(report(link.client.clone(), stream, shown?));
+
+                // Start the reports that are due.
+                revision = updater.next_revision(calls.reported),
+                    if *served && !calls.reporting_revision =>
+                {
+                    calls.reporting_revision = true;
+                    work.spawn(report(link.client.clone(), calls.stream, revision?));
                 }
-                Ok(last) = unconfirmed_head(&mut self.audit_head, known), if *served && !reporting_audit => {
-                    reporting_audit = true;
-                    work.spawn(report_audit(link.client.clone(), updater.revision(), last));
+                Ok(head) = unconfirmed_head(&mut self.audit_head, confirmed),
+                    if *served && !calls.reporting_audit =>
+                {
+                    calls.reporting_audit = true;
+                    work.spawn(report_audit(link.client.clone(), updater.revision(), head));
                 }
-                due = reads.next_report(), if *served && !reporting_reads => {
-                    reporting_reads = true;
-                    work.spawn(report_reads(link.client.clone(), updater.revision(), reads.clone(), due));
+                due = reads.next_report(), if *served && !calls.reporting_reads => {
+                    calls.reporting_reads = true;
+                    let client = link.client.clone();
+                    work.spawn(report_reads(client, updater.revision(), reads.clone(), due));
                 }
-                Some(done) = work.join_next(), if !work.is_empty() => match done {
-                    Ok(FinishedCall::TaskCall(answer)) => {
-                        self.on_call_result(answer);
-                        *served |= self.publish_held()?;
-                    }
-                    Ok(FinishedCall::Reported(to, revision)) => if to == stream {
-                        reporting = false;
-                        reported = revision.or(reported);
-                    },
-                    Ok(FinishedCall::Audited(known)) => {
-                        reporting_audit = false;
-                        if let Some(known) = known {
-                            self.confirmed_head.send_replace(known);
-                        }
-                    }
-                    Ok(FinishedCall::ReadsReported) => reporting_reads = false,
-                    Ok(FinishedCall::Connected(connected)) => {
-                        is_connecting = false;
-                        let next = match *connected {
-                            Ok(connected) => self.open(connected, SWITCH_TIMEOUT).await,
-                            Err(error) => Err(error),
-                        };
-                        match next {
-                            Ok(next) => {
-                                link = next;
-                                stream += 1;
-                                reported = None;
-                                reporting = false;
-                                self.on_stream_open(&link.addr);
-                            }
-                            Err(error) if error.is_removal() => return Err(error),
-                            Err(error) => tracing::debug!(%error, "no other stream yet"),
-                        }
-                    }
+
+                Some(joined) = work.join_next(), if !work.is_empty() => match joined {
+                    Ok(call) => self.on_finished_call(call, &mut link, &mut calls, served).await?,
                     Err(panicked) => return Err(stream_error(&link.addr, panicked.to_string())),
                 },
+
+                // Retry a held change, and reconnect if the certificate has been renewed.
                 _ = retry.tick() => {
                     *served |= self.publish_held()?;
-                    if !is_connecting && !self.is_current_identity(link.identity.as_ref()) {
-                        let connector = self.connector(vec![link.addr.clone()]);
-                        work.spawn(async { FinishedCall::Connected(Box::new(connector.run().await)) });
-                        is_connecting = true;
+                    if !calls.connecting && !self.is_current_identity(link.identity.as_ref()) {
+                        calls.spawn_connect(self.connector(vec![link.addr.clone()]), &mut work);
                     }
                 }
+                // Try to return to a preferred manager.
                 () = &mut failback => {
                     failback.set(sleep(failback_delay()));
                     let preferred = self.preferred(&link);
-                    if !is_connecting && *served && !preferred.is_empty() {
-                        let connector = self.connector(preferred);
-                        work.spawn(async { FinishedCall::Connected(Box::new(connector.run().await)) });
-                        is_connecting = true;
+                    if !calls.connecting && *served && !preferred.is_empty() {
+                        calls.spawn_connect(self.connector(preferred), &mut work);
                     }
                 }
             }
         }
+    }
+
+    /// Applies the result of a background call. A new connection replaces `link` once its stream is
+    /// open. Sets `served` if a change is published.
+    async fn on_finished_call(
+        &mut self,
+        call: FinishedCall,
+        link: &mut Link,
+        calls: &mut BackgroundCalls,
+        served: &mut bool,
+    ) -> Result<(), AgentError> {
+        match call {
+            FinishedCall::TaskCall(result) => {
+                self.on_call_result(result);
+                *served |= self.publish_held()?;
+            }
+            FinishedCall::Reported { stream, revision } => {
+                if stream == calls.stream {
+                    calls.reporting_revision = false;
+                    calls.reported = revision.or(calls.reported);
+                }
+            }
+            FinishedCall::Audited(confirmed) => {
+                calls.reporting_audit = false;
+                if let Some(head) = confirmed {
+                    self.confirmed_head.send_replace(head);
+                }
+            }
+            FinishedCall::ReadsReported => calls.reporting_reads = false,
+            FinishedCall::Connected(connected) => {
+                calls.connecting = false;
+                let next = match *connected {
+                    Ok(connected) => self.open(connected, SWITCH_TIMEOUT).await,
+                    Err(error) => Err(error),
+                };
+                match next {
+                    Ok(next) => {
+                        *link = next;
+                        calls.reset_for_new_stream();
+                        self.on_stream_open(&link.addr);
+                    }
+                    Err(error) if error.is_removal() => return Err(error),
+                    Err(error) => tracing::debug!(%error, "no other stream yet"),
+                }
+            }
+        }
+        Ok(())
     }
 
     /// Whether `identity` is still the node's current certificate.
@@ -418,9 +473,11 @@ fn open_answers(mut client: Client) -> mpsc::Sender<v1::ReadsAnswer> {
         // its own.
         let (body, sent) = mpsc::channel(1);
         let forward = async move {
-            while let Some(answer) = waiting.recv().await
-                && body.send(answer).await.is_ok()
-            {}
+            while let Some(answer) = waiting.recv().await {
+                if body.send(answer).await.is_err() {
+                    break;
+                }
+            }
         };
         tokio::select! {
             () = forward => {}
@@ -513,13 +570,13 @@ async fn report(mut client: Client, stream: u64, revision: Revision) -> Finished
     let request =
         v1::ReportRequest { revision: Some(records::revision_ref(revision)), ..Default::default() };
     match timeout(CALL_TIMEOUT, client.report(request)).await {
-        Ok(Ok(_)) => FinishedCall::Reported(stream, Some(revision)),
+        Ok(Ok(_)) => FinishedCall::Reported { stream, revision: Some(revision) },
         Ok(Err(status)) => {
             tracing::debug!(%revision, message = status.message(), "a report was not taken");
             tokio::time::sleep(RETRY_DELAY).await;
-            FinishedCall::Reported(stream, None)
+            FinishedCall::Reported { stream, revision: None }
         }
-        Err(_elapsed) => FinishedCall::Reported(stream, None),
+        Err(_elapsed) => FinishedCall::Reported { stream, revision: None },
     }
 }
 
@@ -578,7 +635,9 @@ async fn run_task_call(
                 _ => None,
             };
             status.send_if_modified(|status| {
-                std::mem::replace(&mut status.claim_error, claim_error) != status.claim_error
+                let is_modified = status.claim_error != claim_error;
+                status.claim_error = claim_error;
+                is_modified
             });
             let outcome = call_outcome(call, |reply| {
                 if let Ok(service) = reply.service_id.parse() {
