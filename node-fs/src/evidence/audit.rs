@@ -344,7 +344,9 @@ impl Writer {
             return;
         }
         let Some(log) = &mut self.log else { return };
-        if log.write(&encode(&DroppedLines { at: now_rfc3339(), event: "dropped", count })) {
+        let line = encode(&DroppedLines { at: now_rfc3339(), event: "dropped", count });
+        let is_written = log.write(&line);
+        if is_written {
             self.logged_drops = all;
         }
     }

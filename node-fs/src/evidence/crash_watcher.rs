@@ -289,6 +289,12 @@ impl Table {
         if let Some(process) = process {
             watch.processes.remove(&process.id);
         }
+        self.release_watcher(task);
+    }
+
+    /// Counts one watcher less, and finishes the task's crash watch if that was the last.
+    fn release_watcher(&mut self, task: TaskId) {
+        let Some(watch) = self.running.get_mut(&task) else { return };
         watch.watchers -= 1;
         if watch.watchers == 0 {
             self.running.remove(&task);

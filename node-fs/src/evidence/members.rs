@@ -244,17 +244,22 @@ fn search_volumes() -> VolumeSearch {
         };
         if let Entry::Vacant(entry) = namespace_volumes.entry(namespace) {
             match volumes_of(pid) {
-                Ok(volumes) => _ = entry.insert(volumes),
+                Ok(volumes) => {
+                    entry.insert(volumes);
+                }
                 Err(error) if is_gone(&error) || error.kind() == io::ErrorKind::InvalidInput => {
                     return Ok(false);
                 }
                 Err(error) => return Err(error),
             }
         }
+
         let volumes = namespace_volumes.get(&namespace).into_iter().flatten();
         if volumes.clone().next().is_some() {
             match pod_of(pid) {
-                Ok(pod) => drop(pods.insert(pid, pod)),
+                Ok(pod) => {
+                    pods.insert(pid, pod);
+                }
                 Err(error) if is_gone(&error) => return Ok(false),
                 Err(error) => return Err(error),
             }
@@ -264,6 +269,7 @@ fn search_volumes() -> VolumeSearch {
         }
         Ok(true)
     });
+
     let mut children: BTreeMap<u32, Vec<u32>> = BTreeMap::new();
     for (pid, stat) in &machine.processes {
         children.entry(stat.parent).or_default().push(*pid);

@@ -169,7 +169,9 @@ impl ReaderTracker {
         let mut search = MemberSearch::default();
         for id in known {
             match live.get(&id) {
-                Some(task) => drop(self.take_census(task, None, &mut search)),
+                Some(task) => {
+                    self.take_census(task, None, &mut search);
+                }
                 None => {
                     self.readers.lock().apply(&ReadersChange::Ended(id));
                     self.opens.lock().forget(id);

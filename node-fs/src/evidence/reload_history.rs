@@ -57,9 +57,13 @@ impl ReloadHistory {
                 .map_err(|error| error.to_string())
                 .and_then(|text| serde_json::from_slice(&text).map_err(|error| error.to_string()));
             match (task, entry) {
-                (Some(task), Ok(entry)) => drop(entries.insert(task, entry)),
+                (Some(task), Ok(entry)) => {
+                    entries.insert(task, entry);
+                }
                 // A worker was killed while it wrote the file.
-                (None, _) => drop(std::fs::remove_file(&path)),
+                (None, _) => {
+                    let _best_effort = std::fs::remove_file(&path);
+                }
                 (Some(task), Err(error)) => {
                     tracing::warn!(%task, error, "cannot read which versions its program knows");
                 }

@@ -163,6 +163,7 @@ fn lock(path: &Path) -> Result<OwnedFd, MountError> {
         }
         directory => directory.map_err(failed(describe("open", path)))?,
     };
+
     match rustix::fs::flock(&directory, FlockOperation::NonBlockingLockExclusive) {
         Err(Errno::WOULDBLOCK) => Err(MountError::Served { path: path.to_owned() }),
         locked => locked.map(|()| directory).map_err(failed(describe("lock", path))),
@@ -459,6 +460,7 @@ pub(crate) fn is_bound(connection: u32, path: &Path) -> io::Result<bool> {
     if own.iter().any(|entry| here(entry) && mount_point_id(entry).is_some()) {
         return Ok(false);
     }
+
     let root = mountinfo::top_mount_at(&own, Path::new("/"));
     let is_container = |mounts: &[MountEntry]| {
         let facts = |entry: &MountEntry| (entry.minor, entry.root.clone(), entry.source.clone());
@@ -467,7 +469,7 @@ pub(crate) fn is_bound(connection: u32, path: &Path) -> io::Result<bool> {
     let others = mountinfo::other_namespaces();
     Ok(own.iter().any(elsewhere)
         || others.iter().map(|namespace| &namespace.mounts).any(|mounts| {
-            mounts.iter().any(elsewhere) || is_container(mounts) && mounts.iter().any(here)
+            mounts.iter().any(elsewhere) || (is_container(mounts) && mounts.iter().any(here))
         }))
 }
 

@@ -52,7 +52,7 @@ impl ProcessHandle {
         loop {
             let remaining = Timespec::try_from(limit.saturating_sub(began.elapsed())).ok();
             match poll(&mut [PollFd::new(&self.pidfd, PollFlags::IN)], remaining.as_ref()) {
-                Err(rustix::io::Errno::INTR) => {}
+                Err(rustix::io::Errno::INTR) => continue,
                 ready => return ready == Ok(1),
             }
         }

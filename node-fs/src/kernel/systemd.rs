@@ -25,7 +25,7 @@ impl UnitState {
     /// Whether the unit does its work and exits.
     pub fn is_job(&self) -> bool {
         let has_timer = self.text("TriggeredBy").split(' ').any(|unit| unit.ends_with(".timer"));
-        self.text("Type") == "oneshot" || has_timer && self.text("Restart") == "no"
+        self.text("Type") == "oneshot" || (has_timer && self.text("Restart") == "no")
     }
 
     /// Whether the unit has stopped, even if it waits for an automatic restart.

@@ -325,9 +325,11 @@ impl TaskRegistry {
         self.ids.insert(task.id);
         match &task.kind {
             TaskKind::Cgroup(cgroup) => self.by_cgroup.insert(cgroup.id, task.id),
-            TaskKind::Volume(_) => drop(self.volumes.insert(task.id, None)),
+            TaskKind::Volume(_) => {
+                self.volumes.insert(task.id, None);
+            }
             TaskKind::Pod(_, pod) => {
-                drop(self.volumes.insert(task.id, Some(pod.uid.as_str().into())))
+                self.volumes.insert(task.id, Some(pod.uid.as_str().into()));
             }
         }
         self.tasks.insert(task.id, Arc::new(task));
@@ -377,11 +379,16 @@ impl TaskRegistry {
     pub fn remove(&mut self, id: TaskId) -> Option<Arc<Task>> {
         let task = self.tasks.remove(&id)?;
         self.ids.remove(&id);
+        let was_unstored = self.unstored.remove(&id);
         // The file may be missing.
-        let is_stored = !self.unstored.remove(&id) || self.file(id).exists();
+        let is_stored = !was_unstored || self.file(id).exists();
         match &task.kind {
-            TaskKind::Cgroup(cgroup) => drop(self.by_cgroup.remove(&cgroup.id)),
-            TaskKind::Volume(_) | TaskKind::Pod(..) => drop(self.volumes.remove(&id)),
+            TaskKind::Cgroup(cgroup) => {
+                self.by_cgroup.remove(&cgroup.id);
+            }
+            TaskKind::Volume(_) | TaskKind::Pod(..) => {
+                self.volumes.remove(&id);
+            }
         }
         if is_stored && let Err(error) = remove(&self.file(id)) {
             tracing::error!(%error, "the file of an ended task stays");

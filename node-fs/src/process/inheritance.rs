@@ -211,6 +211,7 @@ impl WorkerInheritance {
         if manifest.format != FORMAT {
             return Err(InheritanceError::Format { found: manifest.format });
         }
+
         let named = |names: &'static [&'static str]| {
             manifest
                 .descriptors
@@ -223,9 +224,11 @@ impl WorkerInheritance {
                 .next()
                 .unwrap_or_else(|| Err(unusable(names[0])(io::ErrorKind::NotFound.into())))
         };
+
         sys::unblock_signals().map_err(no_manifest)?;
         raise_descriptor_limit();
         die_with(manifest.supervisor, take(&[LIFE])?)?;
+
         let plugins = named(&[PLUGIN, OWN_PLUGIN]).map(|fd| fd.map(UnixListener::from));
         // An older supervisor has no such memory.
         let own_readers = || memfd_with("keyhole-readers", b"").map_err(unusable(READERS));
@@ -291,7 +294,7 @@ fn die_when_closed(life: &OwnedFd) {
     let mut byte = [0];
     loop {
         match rustix::io::read(life, &mut byte) {
-            Err(rustix::io::Errno::INTR) => {}
+            Err(rustix::io::Errno::INTR) => continue,
             _ => kill_self(),
         }
     }

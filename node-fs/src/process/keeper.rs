@@ -116,16 +116,17 @@ impl Keeper {
                 supervisor.pidfd.as_fd(),
             ];
             let [is_signalled, has_fds, has_connection, has_exited] = readable(sources, None)?;
+
             if is_signalled {
                 let is_waiting = |other: &UnixStream| {
                     matches!(readable([other.as_fd()], Some(Duration::ZERO)), Ok([false]))
                 };
                 let signal =
                     if self.standing_by.iter().any(is_waiting) { HAND_OVER } else { Signal::TERM };
-                return Ok(SupervisionOutcome::Stopped {
-                    is_clean: self.stop(supervisor, signal)?,
-                });
+                let is_clean = self.stop(supervisor, signal)?;
+                return Ok(SupervisionOutcome::Stopped { is_clean });
             }
+
             let is_closed = has_fds && !self.receive_fds(&supervisor.channel);
             if has_exited || is_closed {
                 let status = supervisor.child.wait()?;

@@ -117,6 +117,7 @@ pub fn run(config: SupervisorConfig) -> Result<(), SupervisorError> {
     let signals = sys::signal_fd(&[libc::SIGTERM, libc::SIGINT, libc::SIGHUP, HAND_OVER.as_raw()])
         .map_err(failed("block signals"))?;
     harden()?;
+
     let started = Instant::now();
     let mut inherited = ReceivedFds::receive();
     let keeper = inherited.take(KEEPER);
@@ -126,6 +127,7 @@ pub fn run(config: SupervisorConfig) -> Result<(), SupervisorError> {
     }
     let fd_store = StoredFdNames::new(inherited.names());
     let start = StartCommand::current().map_err(failed("find the working directory"))?;
+
     let mount_point = mount::resolve(&config.mount_point)?;
     let socket =
         std::path::absolute(&config.control_socket).map_err(failed("resolve --control-socket"))?;

@@ -402,19 +402,11 @@ impl ViewUpdater {
             }
             Event::Registered(task, done) => {
                 let id = task.id;
-                let added = match self.registry.add(task.clone()) {
-                    // Only the next start of the node needs the file.
-                    Err(error @ RegistryError::File { .. }) => {
-                        tracing::warn!(task = %id, %error, "the task is stored as soon as that is possible");
-                        self.registry.add_unstored(task);
-                        Ok(())
-                    }
-                    added => added,
-                };
+                let added = self.add_to_registry(task);
                 self.show_task(id);
                 // Sending fails only during shutdown. The saved state already has the task, so the
                 // next worker will watch the task's cgroup.
-                drop(done.send(added));
+                let _gone = done.send(added);
             }
             Event::Offline(task, done) => {
                 let started = self.start_offline(task);
@@ -423,16 +415,7 @@ impl ViewUpdater {
                 }
                 let _gone = done.send(started);
             }
-            Event::Removed(reason) => {
-                self.offline = OfflineTasks::default();
-                // All tasks lose their files at once. So no new task can get the files of another
-                // one.
-                for task in self.registry.ids().clone() {
-                    self.refuse(task, reason.clone());
-                }
-                Arc::make_mut(&mut self.assignment).tasks.clear();
-                self.show(Vec::new());
-            }
+            Event::Removed(reason) => self.revoke_all(&reason),
             Event::Identified(task, service) => self.set_service_id(task, service),
             Event::Refused(task, reason) => {
                 self.refuse(task, reason);
@@ -447,20 +430,48 @@ impl ViewUpdater {
                 if let Some(task) = &ended {
                     self.published_view.unmount_directory(task);
                 }
-                drop(done.send(ended));
+                let _gone = done.send(ended);
             }
             Event::Subscribed(subscriber) => {
                 self.subscriber = Some(subscriber);
                 self.notify_subscriber();
             }
-            Event::Detached => {
-                let before = self.assignment.tasks.len();
-                let assignment = Arc::make_mut(&mut self.assignment);
-                assignment.tasks.retain(|task| self.registry.get(task.id).is_some());
-                if self.assignment.tasks.len() != before {
-                    self.show(Vec::new());
-                }
+            Event::Detached => self.drop_ended_tasks(),
+        }
+    }
+
+    /// Adds a task to the registry, even if its file cannot be written yet.
+    fn add_to_registry(&mut self, task: Task) -> Result<(), RegistryError> {
+        let id = task.id;
+        match self.registry.add(task.clone()) {
+            // Only the next start of the node needs the file.
+            Err(error @ RegistryError::File { .. }) => {
+                tracing::warn!(task = %id, %error, "the task is stored as soon as that is possible");
+                self.registry.add_unstored(task);
+                Ok(())
             }
+            added => added,
+        }
+    }
+
+    fn revoke_all(&mut self, reason: &str) {
+        self.offline = OfflineTasks::default();
+        // All tasks lose their files at once. So no new task can get the files of another
+        // one.
+        for task in self.registry.ids().clone() {
+            self.refuse(task, reason.to_owned());
+        }
+        Arc::make_mut(&mut self.assignment).tasks.clear();
+        self.show(Vec::new());
+    }
+
+    /// Removes the tasks that are no longer registered from the assignment.
+    fn drop_ended_tasks(&mut self) {
+        let before = self.assignment.tasks.len();
+        let assignment = Arc::make_mut(&mut self.assignment);
+        assignment.tasks.retain(|task| self.registry.get(task.id).is_some());
+        if self.assignment.tasks.len() != before {
+            self.show(Vec::new());
         }
     }
 
@@ -686,6 +697,18 @@ impl ViewUpdater {
         (state != TaskState::default()).then_some(state)
     }
 
+    /// Returns the tasks whose state the next save has to write.
+    fn unsaved_tasks(&self, view: &View) -> BTreeSet<TaskId> {
+        match &self.unsaved {
+            Selection::Only(changed) => changed.clone(),
+            Selection::All => {
+                let assigned = self.assignment.tasks.iter().map(|task| task.id);
+                let known = self.memory.tasks().chain(assigned).chain(view.tasks());
+                known.chain(self.registry.ids().iter().copied()).collect()
+            }
+        }
+    }
+
     /// Saves the current assignment and the shown view for the next worker. Returns whether that
     /// worked.
     fn save(&mut self, at: Timestamp, arriving: &[(ValueKey, SealedInMemory)]) -> bool {
@@ -700,15 +723,12 @@ impl ViewUpdater {
         let extent = |value: &ShownValue| {
             arriving.get(value).copied().or_else(|| held.get(value).map(|held| held.extent()))
         };
-        let changed: BTreeSet<TaskId> = match &self.unsaved {
-            Selection::Only(changed) => changed.clone(),
-            Selection::All => {
-                let assigned = self.assignment.tasks.iter().map(|task| task.id);
-                let known = self.memory.tasks().chain(assigned).chain(view.tasks());
-                known.chain(self.registry.ids().iter().copied()).collect()
-            }
-        };
-        let tasks = changed.into_iter().map(|id| (id, self.task_state(&view, id))).collect();
+
+        let tasks = self
+            .unsaved_tasks(&view)
+            .into_iter()
+            .map(|id| (id, self.task_state(&view, id)))
+            .collect();
         let offline = self
             .offline
             .tasks()
@@ -726,6 +746,7 @@ impl ViewUpdater {
             node: self.node.clone(),
             offline: self.offline.clone(),
         };
+
         // If saving fails, the change is shown anyway. A task that loses a secret has to lose it
         // now. The next worker may then learn of this only from a manager.
         if let Err(error) = self.memory.save(&rest, tasks, extent) {

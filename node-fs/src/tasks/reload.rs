@@ -164,6 +164,7 @@ impl Reloader {
             OnRotate::Reload => None,
             OnRotate::Restart => return self.restart(&task, &assigned, processes).await,
         };
+
         let versions = self.history.pending(&assigned);
         let is_restart = signal.is_some_and(|signal| signal.number() == libc::SIGTERM);
         let watched =
@@ -179,6 +180,7 @@ impl Reloader {
         };
         // After a failure, too: the next attempt would fail in the same way.
         self.history.record(&assigned, LastReload { how, at: now() });
+
         let service = &task.service;
         match result {
             Ok(recipients) => {

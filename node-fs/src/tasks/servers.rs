@@ -55,7 +55,10 @@ where
     let mut running = JoinSet::new();
     loop {
         tokio::select! {
-            accepted = listener.accept() => drop(running.spawn(handler(accepted?.0))),
+            accepted = listener.accept() => {
+                let (stream, _peer) = accepted?;
+                running.spawn(handler(stream));
+            }
             Some(_done) = running.join_next() => {}
             () = &mut shutdown => break,
         }

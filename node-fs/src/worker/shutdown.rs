@@ -54,6 +54,8 @@ pub(super) async fn exit_on_signal(
         _ = sigterm.recv() => false,
         _ = sigint.recv() => true,
     };
+
+    // Finish the requests on the sockets, and make the last reports.
     if tokio::time::timeout(SOCKET_DRAIN_TIMEOUT, servers.shut_down()).await.is_err() {
         tracing::warn!("a request was not answered in time");
     }
@@ -70,6 +72,8 @@ pub(super) async fn exit_on_signal(
         let _timed_out = tokio::time::timeout(LAST_REPORT_TIMEOUT, confirmed).await;
     }
     tokio::time::sleep(EXIT_DELAY).await;
+
+    // Stop serving, and save what the next worker or node needs.
     let _paused = tasks.updater().published_view().pause();
     if is_node_stopping && let Err(error) = write_legacy_list(&data_dir, &tasks.updater().tasks()) {
         tracing::warn!(%error, "running tasks lose their files if an older keyhole starts next");

@@ -70,8 +70,8 @@ pub struct Holder {
     pub value: HeldValue,
     /// How the process obtained the value.
     pub kind: HoldKind,
-    /// When the value was read. 0 if there is no record.
-    pub at: Timestamp,
+    /// When the value was read. `None` if there is no record.
+    pub read_at: Option<Timestamp>,
 }
 
 /// A change to the table. Replaying the same changes in order yields the same table.

@@ -126,6 +126,7 @@ impl TaskTree {
         if let Some(reason) = &source.rejected {
             return Err(TaskRefusal::ByManager { reason: reason.clone() });
         }
+
         let task = source.id;
         let mut grants = BTreeSet::new();
         let mut files = BTreeMap::new();
@@ -149,6 +150,7 @@ impl TaskTree {
                 return Err(TaskRefusal::Collision { ino });
             }
         }
+
         let all: Vec<Arc<ShownFile>> = files.values().cloned().collect();
         let layouts =
             Layouts::for_tree(&all, |view_kind, path| numbering.dir(view_kind, &task, path))?;

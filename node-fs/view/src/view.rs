@@ -301,6 +301,8 @@ impl View {
             directories: self.current.directories.clone(),
             awaited: self.current.awaited.clone(),
         };
+
+        // Decide which trees to remove, and which to build.
         let mut removed = Vec::new();
         let mut to_build = Vec::new();
         // Retry refused tasks, because the inode that they collided with may be gone.
@@ -336,6 +338,8 @@ impl View {
         for tree in &removed {
             current.trees.remove(&tree.task);
         }
+
+        // Build the new trees while the removed ones still reserve their inode numbers.
         let mut added = Vec::new();
         for source in to_build {
             let prior = |ino| self.file(ino).map(|(file, _)| file);
@@ -350,6 +354,7 @@ impl View {
                 }
             }
         }
+
         for tree in &removed {
             current.release_inos(tree);
         }

@@ -108,11 +108,15 @@ impl PendingTaskCalls {
     /// Adds a claim or an end.
     pub(super) fn enqueue(&mut self, request: Request) {
         match request {
-            Request::Token { task, token } => drop(self.tokens.insert(task, token)),
+            Request::Token { task, token } => {
+                self.tokens.insert(task, token);
+            }
             Request::Restarting { service, task: Some(task) } => {
                 self.restarting.insert(service, task);
             }
-            Request::Restarting { service, task: None } => _ = self.restarting.remove(&service),
+            Request::Restarting { service, task: None } => {
+                self.restarting.remove(&service);
+            }
             Request::Claim { task, reply } => {
                 let mut request = claim_request(&task);
                 if reply.is_none() {
@@ -259,6 +263,7 @@ impl PendingTaskCalls {
         }
         self.reported_ends.retain(|task, claimed| *claimed > revision || assigned(task));
         self.reclaiming.retain(|task| !assigned(task));
+
         let (unknown, unassigned) = differences(assignment, live);
         for task in unknown {
             // Skip the tasks that this worker knows. Their ends are reported separately, with the
@@ -271,6 +276,7 @@ impl PendingTaskCalls {
                 self.ends.entry(*task).or_insert(PendingEnd { reason, in_flight: false });
             }
         }
+
         let mut lost = Vec::new();
         for task in unassigned {
             let Some(claimed) = self.claimed.get(&task.id) else { continue };

@@ -51,26 +51,24 @@ impl CertificateRenewal {
             else {
                 return;
             };
+
             let is_stale = is_from_another_ca(&subject, &self.ca.borrow_and_update());
             if is_stale && !was_stale {
                 // Wait for a random time, so that not all nodes renew their certificates at the
                 // same moment.
-                due = Some(
-                    now()
-                        + SPREAD_INTERVAL
-                            .min(lifetime(&subject) / 10)
-                            .mul_f64(random_fraction())
-                            .as_secs(),
-                );
+                let spread = SPREAD_INTERVAL.min(lifetime(&subject) / 10);
+                due = Some(now() + spread.mul_f64(random_fraction()).as_secs());
             }
             was_stale = is_stale;
-            let mut at = *due.get_or_insert_with(|| renew_at(&subject, random_fraction()));
-            if now() < subject.not_before {
+
+            let due_unix_secs = *due.get_or_insert_with(|| renew_at(&subject, random_fraction()));
+            let remaining = if now() < subject.not_before {
                 // By this machine's clock, the certificate is not valid yet. Probably the clock was
                 // ahead when the certificate was issued. So replace the certificate now.
-                at = 0;
-            }
-            let remaining = Duration::from_secs(at.saturating_sub(now()));
+                Duration::ZERO
+            } else {
+                Duration::from_secs(due_unix_secs.saturating_sub(now()))
+            };
             if !remaining.is_zero() {
                 tokio::select! {
                     () = tokio::time::sleep(remaining.min(CHECK_INTERVAL)) => {}
@@ -79,6 +77,7 @@ impl CertificateRenewal {
                 }
                 continue;
             }
+
             match self.renew().await {
                 Ok(()) => {
                     due = None;

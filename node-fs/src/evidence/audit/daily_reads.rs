@@ -98,6 +98,7 @@ impl DailyReads {
         let file = self.hasher.hash_one((&open.service, open.secret_id));
         let value = (file, open.version, open.refused.is_some());
         let key = self.hasher.hash_one((value, program));
+
         let mut table = self.table.lock();
         if table.day != open.at.0 / DAY_NANOS || table.seen.len() >= MAX_SEEN {
             let Table { pending, lost, .. } = std::mem::take(&mut *table);
@@ -106,6 +107,7 @@ impl DailyReads {
         if table.seen.contains(&key) {
             return;
         }
+
         let programs = table.programs.entry(file).or_default();
         if programs.len() < MAX_PROGRAMS && !programs.iter().any(|known| known == program) {
             programs.push(program.to_owned());
@@ -122,6 +124,7 @@ impl DailyReads {
                 return;
             }
         }
+
         if table.pending.len() >= MAX_PENDING {
             table.lost += 1;
             return;

@@ -190,8 +190,10 @@ impl AuditLog {
         while !self.buffer.is_empty() {
             match self.file.write(&self.buffer) {
                 Ok(0) => return Err(io::ErrorKind::WriteZero.into()),
-                Ok(written) => drop(self.buffer.drain(..written)),
-                Err(error) if error.kind() == io::ErrorKind::Interrupted => {}
+                Ok(written) => {
+                    self.buffer.drain(..written);
+                }
+                Err(error) if error.kind() == io::ErrorKind::Interrupted => continue,
                 Err(error) => return Err(error),
             }
         }

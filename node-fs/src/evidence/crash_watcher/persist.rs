@@ -65,15 +65,18 @@ impl CrashWatcher {
             Stored::Loaded(_) => return,
             Stored::Lost => {
                 table.lost_at = Some(now());
-                return self.changed.notify_one();
+                self.changed.notify_one();
+                return;
             }
         };
+
         table.lost_at = saved.lost_at;
         for (exit, values) in saved.ends {
             if let Ok(exit) = v1::ProgramEnd::decode(&*exit) {
                 table.exits.push_back((exit, values));
             }
         }
+
         for SavedWatch { task, service, values, shown, is_restart, processes } in saved.running {
             let values = values.into_iter().map(|(secret, version)| ValueKey { secret, version });
             let watch = self.start_or_extend(&mut table, task, values, shown);
@@ -83,14 +86,16 @@ impl CrashWatcher {
             watch.watchers += processes.len() + 1;
             for (id, program) in processes {
                 match ProcessHandle::open(id) {
-                    Some(held) => drop(self.runtime.spawn(self.clone().watch(task, Some(held)))),
+                    Some(held) => {
+                        self.runtime.spawn(self.clone().watch(task, Some(held)));
+                    }
                     None => {
                         table.record_exit(task, id, program, None);
-                        table.finish(task, None, false);
+                        table.release_watcher(task);
                     }
                 }
             }
-            table.finish(task, None, false);
+            table.release_watcher(task);
         }
     }
 

@@ -141,10 +141,13 @@ fn container_health(container: &Container) -> (ReplicaHealth, String) {
     let (health, detail) = match check.status.as_str() {
         "starting" => (ReplicaHealth::Starting, "its health check has not passed yet"),
         "unhealthy" => (ReplicaHealth::Unhealthy, "its health check fails"),
-        _ if check.failing_streak > 0 => {
-            (ReplicaHealth::Unknown, "its last health check has failed")
+        _ => {
+            if check.failing_streak > 0 {
+                (ReplicaHealth::Unknown, "its last health check has failed")
+            } else {
+                (ReplicaHealth::Healthy, "")
+            }
         }
-        _ => (ReplicaHealth::Healthy, ""),
     };
     (health, detail.to_owned())
 }
@@ -170,8 +173,10 @@ impl Platforms {
     }
 
     pub(super) fn query(&mut self, workload: &Workload) -> WorkloadState {
+        if let Some(state) = self.cache.get(workload) {
+            return state.clone();
+        }
         match workload {
-            _ if self.cache.contains_key(workload) => {}
             Workload::Unit(name) => self.load_units(&[name]),
             Workload::Docker(id) | Workload::Podman(id) => {
                 let state = self.inspect(workload, id);

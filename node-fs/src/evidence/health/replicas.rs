@@ -161,6 +161,7 @@ impl<'a> ReplicaSearch<'a> {
             Some(main) => self.describe(task, main)?,
             None => idle_pod(task)?,
         };
+
         let container = match task.kind {
             TaskKind::Volume(_) => {
                 self.sources.cgroups.process_cgroup(&run.process.pid.to_string()).ok()
@@ -175,6 +176,7 @@ impl<'a> ReplicaSearch<'a> {
         for process in &held {
             exits.watch(Run { process: process.id, ..run.clone() }, process);
         }
+
         let started_at = held.last().map_or(task.since, |newest| started_at(newest.id));
         let receipt = exits.receipt(task.id).unwrap_or_default();
         let report = v1::ReplicaReport {

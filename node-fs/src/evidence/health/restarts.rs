@@ -85,6 +85,7 @@ impl RestartOrders {
             let replica = replicas.iter().find(|replica| is_target(&replica.run));
             let exited = exits.iter().map(|exit| &exit.run).find(|run| is_target(run));
             let Some(run) = replica.map(|replica| &replica.run).or(exited) else { continue };
+
             let state = platforms.query(&run.workload);
             let key = (order.task.clone(), order.run.clone(), request.change);
             let mut fail =
@@ -105,7 +106,9 @@ impl RestartOrders {
             {
                 tracing::info!(task = %run.task, service = run.service, workload = ?run.workload, "restarting a program for a new version");
                 match self.start(action, replica, sources) {
-                    Ok(started) => _ = self.started.insert(key, started),
+                    Ok(started) => {
+                        self.started.insert(key, started);
+                    }
                     Err(error) => fail(Some(error.to_string())),
                 }
             }
@@ -178,6 +181,7 @@ impl Action {
         if !replica.map_or(is_down, will_restart) {
             return None;
         }
+
         // With `signal:TERM`, the platform restarts only what would otherwise stay down.
         let prefers_signal = only_term && !is_down;
         match state {
@@ -199,7 +203,7 @@ impl Action {
             }
             WorkloadState::Container(container)
                 if !(container.is_swarm_task()
-                    || prefers_signal && container.always_restarts()) =>
+                    || (prefers_signal && container.always_restarts())) =>
             {
                 Some(Self::Container(container))
             }

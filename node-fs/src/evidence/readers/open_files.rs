@@ -45,23 +45,30 @@ impl FileReferences {
         let target = file.target.as_str().as_bytes();
         if self.inodes.contains(&file.ino.0)
             || self.names.contains(basename(target))
-            || is_in_set && self.has_set
+            || (is_in_set && self.has_set)
         {
             return Some(HoldKind::Open);
         }
         let in_set = [SET_DIR_NAME.as_bytes(), b"/", target].concat();
         let is_mounted = self.mounted.contains(target)
             || self.mounted.contains(&in_set)
-            || is_in_set && self.mounted.iter().any(|component| leads_through_set(component));
+            || (is_in_set && self.mounted.iter().any(|component| leads_through_set(component)));
         is_mounted.then_some(HoldKind::Mount)
     }
 
     fn scan_process(&mut self, pid: u32, names: &BTreeSet<&[u8]>) -> io::Result<()> {
         descriptors(pid, names, |path, info| {
-            let Some(info) = info else { return self.has_set |= leads_through_set(path) };
+            let Some(info) = info else {
+                self.has_set |= leads_through_set(path);
+                return;
+            };
             match info.lines().find_map(|line| line.strip_prefix("ino:")?.trim().parse().ok()) {
-                Some(inode) => drop(self.inodes.insert(inode)),
-                None => drop(self.names.insert(basename(path).to_vec())),
+                Some(inode) => {
+                    self.inodes.insert(inode);
+                }
+                None => {
+                    self.names.insert(basename(path).to_vec());
+                }
             }
         })?;
         // A line has an address, permissions, an offset, a device, the inode number and a path.

@@ -76,6 +76,7 @@ impl ReaderTracker {
         for (file, state) in view.past_files().filter(|(file, _)| builder.is_requested(file)) {
             past.entry(file.task).or_default().push((file, state));
         }
+
         let mut answer =
             v1::ReadsAnswer { question: request.number, complete: true, ..Default::default() };
         let mut bytes = 0;
@@ -92,6 +93,7 @@ impl ReaderTracker {
                 answer.reads.push(reads);
             }
         }
+
         match secret {
             None => {
                 answer.without_files = without_files(&view, &tasks);
@@ -199,6 +201,7 @@ impl<'a> ReportBuilder<'a> {
         for secret in self.maybe_read(task.id) {
             shown.entry(secret).or_default();
         }
+
         let v1::ReadsQuestion { with_readers, readers_of, .. } = self.request;
         let with_readers = *with_readers
             && (readers_of.is_empty() || readers_of.iter().any(|id| id == task.id.as_str()));
@@ -225,6 +228,7 @@ impl<'a> ReportBuilder<'a> {
                 holders.entry(*secret).or_default().extend(found);
             }
         }
+
         let mut reads = Vec::new();
         for (secret, shown) in shown {
             let all = holders.remove(&secret).unwrap_or_default().into_iter();
@@ -307,7 +311,7 @@ impl<'a> ReportBuilder<'a> {
             process: ProcessId::UNKNOWN,
             value: last.value,
             kind: HoldKind::InitContainer,
-            at: last.at,
+            read_at: Some(last.at),
         })
     }
 
@@ -329,12 +333,13 @@ impl<'a> ReportBuilder<'a> {
         let files: Vec<&ShownFile> =
             if predates_mount { self.view.files(task.id).collect() } else { Vec::new() };
         let names: BTreeSet<&[u8]> = files.iter().copied().map(basename).collect();
+
         let mount = &self.tracker.mount;
         let mut namespaces = BTreeSet::new();
         let mut has_dead = false;
         self.search.visit(task, members, |process| {
             let mut add = |file: &ShownFile, value, kind| {
-                let holder = Holder { process, value, kind, at: file.shown };
+                let holder = Holder { process, value, kind, read_at: Some(file.shown) };
                 holders.entry(file.value.secret).or_default().push(holder);
             };
             let mut references = FileReferences::scan(process.pid, &past_names)?;
@@ -356,6 +361,7 @@ impl<'a> ReportBuilder<'a> {
             }
             Ok(())
         })?;
+
         if predates_mount && !has_dead && members.is_complete && self.view.shows(task.id) {
             self.tracker.older_than_mount.lock().remove(&task.id);
         }
@@ -411,7 +417,7 @@ impl<'a> ReportBuilder<'a> {
     fn list_holders(&self, holders: Vec<Holder>, members: &TaskMembers) -> Vec<v1::Holder> {
         let mut groups: BTreeMap<(HoldKind, HeldValue), Vec<v1::Holder>> = BTreeMap::new();
         let limit = if self.has_room { MAX_LISTED_HOLDERS } else { 1 };
-        for Holder { process, value, kind, at } in holders {
+        for Holder { process, value, kind, read_at } in holders {
             let group = groups.entry((kind, value)).or_default();
             if let Some(last) = group.get_mut(limit - 1) {
                 last.more += 1;
@@ -422,7 +428,7 @@ impl<'a> ReportBuilder<'a> {
             let program = members.processes.get(&process.pid).map(|stat| stat.program.clone());
             group.push(v1::Holder {
                 version,
-                at: at.0,
+                at: read_at.map_or(0, |at| at.0),
                 program: program.unwrap_or_default(),
                 pid: process.pid,
                 open: kind == HoldKind::Open,
@@ -448,7 +454,9 @@ pub(super) fn open_file_holders(
         ReportBuilder { tracker, secret: None, request, view, search, has_room: false };
     let past = view.past_files().filter(|(file, _)| file.task == task.id).collect();
     let mut holders = BTreeMap::new();
-    if let Err(error) = builder.add_open_files(task, &past, false, members, &mut holders) {
+    let predates_mount = false;
+    let result = builder.add_open_files(task, &past, predates_mount, members, &mut holders);
+    if let Err(error) = result {
         tracing::debug!(task = %task.id, %error, "cannot see which files its processes have open");
     }
     holders

@@ -62,10 +62,15 @@ impl ReaderTracker {
         let shown: BTreeSet<(SecretId, Version)> =
             view.files(task.id).map(|file| (file.value.secret, file.value.version)).collect();
         // The numbers decide, so that a restore does not restart every task.
-        let is_shown = |secret, value| matches!(value, HeldValue::Version { version, .. } if shown.contains(&(secret, version)));
+        let is_shown = |secret, value| match value {
+            HeldValue::Version { version, .. } => shown.contains(&(secret, version)),
+            HeldValue::Unrecorded => false,
+        };
+
         let own = search.members(task);
         let (mut members, census) = self.take_census(task, None, search);
         let mut open = open_file_holders(self, &view, task, &mut members, search);
+
         let mut usage = VersionUse::default();
         for (&secret, pattern) in secrets {
             let readers = self.readers.lock();

@@ -19,7 +19,8 @@ pub(crate) fn scratch() -> Scratch {
     let root = Arc::new(CgroupRoot::find().unwrap());
     let number = NEXT.fetch_add(1, Ordering::Relaxed);
     let name = PathBuf::from(format!("keyhole-unit-{}-{number}", std::process::id()));
-    let cgroups = TaskCgroups::open(root.clone(), &name, false).unwrap();
+    let allow_delegated = false;
+    let cgroups = TaskCgroups::open(root.clone(), &name, allow_delegated).unwrap();
     let path = root.path().join(name);
     Scratch { root, cgroups, path }
 }
@@ -40,7 +41,7 @@ impl Scratch {
 
 impl Drop for Scratch {
     fn drop(&mut self) {
-        if let Err(error) = super::remove_tree(&self.path, 0) {
+        if let Err(error) = super::remove_with_children(&self.path) {
             eprintln!("left behind: {}: {error}", self.path.display());
         }
     }

@@ -91,6 +91,7 @@ impl CgroupWatcher {
             seen: Events::default(),
             populated_once: false,
         };
+
         let failed = |source| match source {
             Errno::NOSPC => CgroupError::WatchLimit { limit: "fs.inotify.max_user_watches" },
             Errno::MFILE => CgroupError::WatchLimit { limit: INSTANCE_LIMITS },
@@ -110,6 +111,7 @@ impl CgroupWatcher {
             subscribers.entry(name.to_owned()).or_default().push(sender.clone());
             watch.keys.push((number, name.to_owned()));
         }
+
         watch.seen = watch.read_events()?;
         watch.populated_once = watch.seen.populated;
         Ok(watch)
@@ -187,7 +189,7 @@ fn dispatch_events(inotify: &OwnedFd, watched: &Mutex<WatchTable>) {
     loop {
         match events.next() {
             Ok(event) => watched.lock().dispatch(&event),
-            Err(Errno::INTR) => {}
+            Err(Errno::INTR) => continue,
             // The descriptor is valid and the buffer is large enough, so there is no other error.
             Err(error) => return tracing::error!(%error, "cannot watch the tasks' cgroups"),
         }
@@ -248,19 +250,19 @@ impl CgroupWatch {
                 }
                 tokio::time::sleep(RETRY_DELAY).await;
             };
-            if self.has_emptied(now, notification == Some(Notification::Changed)) {
+            self.record_events(now, notification == Some(Notification::Changed));
+            if self.populated_once && !now.populated {
                 return CgroupEnd::Emptied;
             }
         }
     }
 
-    fn has_emptied(&mut self, now: Events, has_changed: bool) -> bool {
+    fn record_events(&mut self, now: Events, has_changed: bool) {
         let before = std::mem::replace(&mut self.seen, now);
         // A change that cannot be seen means that a process entered and left the cgroup very
         // quickly.
         let unseen_visit = has_changed && !now.populated && now == before;
         self.populated_once |= now.populated || unseen_visit;
-        self.populated_once && !now.populated
     }
 
     fn read_events(&self) -> Result<Events, CgroupError> {

@@ -122,6 +122,7 @@ impl SavedState {
             let _grows = piece.encode(&mut bytes);
         };
         let empty = v1::NodeState::default;
+
         add(v1::NodeState {
             revision: Some(records::revision_ref(assignment.revision)),
             registered: registered.iter().map(registered_task).collect(),

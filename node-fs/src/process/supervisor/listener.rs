@@ -44,9 +44,10 @@ impl ControlListener {
     /// Creates the socket at `path`, with mode 0600, and listens on it. If an earlier node left its
     /// socket there, the old socket is removed first.
     pub(super) fn bind(path: &Path) -> Result<Self, ListenerError> {
-        let failed = |source| ListenerError::System { path: path.to_owned(), source };
         let listener = listen(path)?;
-        let inode = std::fs::symlink_metadata(path).map_err(failed)?.ino();
+        let inode = std::fs::symlink_metadata(path)
+            .map_err(|source| ListenerError::System { path: path.to_owned(), source })?
+            .ino();
         Ok(Self { listener, path: path.to_owned(), inode })
     }
 }

@@ -146,6 +146,7 @@ impl Process {
                 Err(error) => return Ok(Err(error)),
             };
         let directories: BTreeSet<&str> = tasks.keys().map(String::as_str).collect();
+
         // Search everywhere first. What is removed in one namespace can vanish from another, which
         // then still needs the new mount.
         let others = mountinfo::other_namespaces();
@@ -161,6 +162,7 @@ impl Process {
                 dead.into_iter().map(move |dead| (process, dead))
             })
             .collect();
+
         let mut result = Ok(());
         for (process, dead) in &found {
             let tree = match dead.wanted(&directories) {
@@ -174,6 +176,8 @@ impl Process {
             result = result.and(replaced);
             self.heartbeat();
         }
+
+        // Mount the volumes that are missing.
         let mounted: HashSet<&Path> = machine
             .iter()
             .filter(|entry| entry.fs_type == FS_TYPE)
@@ -200,7 +204,11 @@ impl Process {
         machine: &[MountEntry],
         has_files: bool,
     ) -> io::Result<io::Result<()>> {
-        let Some(pid) = process else { return Ok(dead.replace(tree.as_ref(), false)) };
+        let Some(pid) = process else {
+            let only_here = false;
+            return Ok(dead.replace(tree.as_ref(), only_here));
+        };
+
         let mut inner = Vec::new();
         if let Some(tree) = &tree {
             inner.extend(
@@ -220,6 +228,7 @@ impl Process {
                 }
             }
         }
+
         let only_here = dead.is_shared_with(machine);
         self.in_namespace_of(pid, || {
             inner.iter_mut().for_each(InnerMount::copy);

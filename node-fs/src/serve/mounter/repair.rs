@@ -52,6 +52,7 @@ pub(super) fn find_dead<'a>(
     if !mounts.iter().any(is_dead) {
         return Vec::new();
     }
+
     let by_id: HashMap<u64, &MountEntry> = mounts.iter().map(|entry| (entry.id, entry)).collect();
     let below = |entry: &MountEntry| by_id.get(&entry.parent).copied();
     let is_stacked = |entry: &&MountEntry| {
@@ -60,6 +61,7 @@ pub(super) fn find_dead<'a>(
     };
     let covered: HashSet<u64> =
         mounts.iter().filter(is_stacked).map(|mount| mount.parent).collect();
+
     let visible = mounts.iter().filter(|entry| is_dead(entry) && !covered.contains(&entry.id));
     visible
         .map(|top| {

@@ -418,10 +418,14 @@ impl TaskControl {
             // Usually, the first start of a node needs no mounter.
             let is_due =
                 is_new && (!is_first_worker || !tasks.is_empty() || mounter.has_stale_mounts(&at));
-            if !is_due || mounter.repair(&tasks, false).is_ok() {
+            if !is_due {
                 return;
             }
-            runtime.spawn(repair_when_files_arrive(tasks, updater, mounter));
+            let has_files = false;
+            let repaired = mounter.repair(&tasks, has_files);
+            if repaired.is_err() {
+                runtime.spawn(repair_when_files_arrive(tasks, updater, mounter));
+            }
         })
     }
 
@@ -474,7 +478,11 @@ impl TaskControl {
     async fn start_offline(&self, task: &Task) -> Result<(), UpdaterGone> {
         loop {
             sleep(OFFLINE_DELAY).await;
-            if self.agent.status().manager.is_none() && self.updater.start_offline(task.id).await? {
+            if self.agent.status().manager.is_some() {
+                continue;
+            }
+            let has_started = self.updater.start_offline(task.id).await?;
+            if has_started {
                 tracing::warn!(task = %task.id, "no manager is in reach: the task gets the files that its service had");
                 // The registered task may know the id of its service by now.
                 let known = self.updater.tasks().get(&task.id).map(|known| Task::clone(known));

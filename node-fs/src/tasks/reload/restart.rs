@@ -47,6 +47,7 @@ impl Reloader {
                 "nothing would start it again, because it is neither a unit nor a container";
             return self.history.record_skipped(assigned, Some(reason));
         };
+
         let versions = self.history.pending(assigned);
         let others: BTreeSet<TaskId> = self
             .updater
@@ -58,8 +59,10 @@ impl Reloader {
         let mut readers = self.reads.subscribe(versions.iter().map(|value| value.secret).collect());
         let watched =
             processes.iter().filter_map(|process| ProcessHandle::open(process.id)).collect();
-        self.crash_watcher.start_on_signal(task.id, &versions, watched, true);
+        let is_restart = true;
+        self.crash_watcher.start_on_signal(task.id, &versions, watched, is_restart);
         self.history.record(assigned, LastReload { how: OnRotate::Restart, at: now() });
+
         tracing::info!(task = %task.id, %service, "restarting a program for a new version");
         let transfer_canary = || {
             self.agent.set_restarting(&task.service, assigned.is_canary.then(|| Task::clone(task)));
@@ -80,6 +83,7 @@ impl Reloader {
         };
         let restarted = timeout(SUCCESSOR_TIMEOUT, restarted).await;
         self.agent.set_restarting(&task.service, None);
+
         let reason = match restarted {
             Ok(Ok(())) => return self.history.set_stopped(service, None),
             Ok(Err(reason)) => reason,
@@ -87,6 +91,8 @@ impl Reloader {
         };
         tracing::error!(task = %task.id, %service, why = reason, "the other tasks of this service are not restarted");
         self.skip_remaining(service, reason);
+
+        // Clear the reported failure once a successor reads after all, or the report expires.
         let reloader = self.clone();
         let assigned = assigned.clone();
         tokio::spawn(async move {

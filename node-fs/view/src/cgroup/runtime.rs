@@ -182,11 +182,11 @@ fn parse_nomad(scope: &str) -> Result<Runtime, IdentifyError> {
 }
 
 fn parse_lxc(top: &str) -> Result<Runtime, IdentifyError> {
+    if top.starts_with("lxc.monitor.") {
+        return Err(IdentifyError::Monitor { component: top.to_owned() });
+    }
     match top.strip_prefix("lxc.payload.") {
         Some(name) if !name.is_empty() => Ok(Runtime::Lxc { name: name.to_owned() }),
-        _ if top.starts_with("lxc.monitor.") => {
-            Err(IdentifyError::Monitor { component: top.to_owned() })
-        }
         _ => Err(bad_id(top, "container name")),
     }
 }

@@ -183,7 +183,7 @@ impl Periods {
     ) -> impl Iterator<Item = Holder> {
         self.held(when, census).filter_map(move |period| {
             let kind = if period.until == Until::Exit { HoldKind::Variable } else { kind? };
-            Some(Holder { process, value: period.value, kind, at: period.at })
+            Some(Holder { process, value: period.value, kind, read_at: Some(period.at) })
         })
     }
 }
@@ -229,6 +229,7 @@ impl SecretHistory {
         let program = process.program.clone();
         self.last = Some(LastRead { value: read.value, at: read.at, program });
         self.newest_shown = self.newest_shown.max(read.shown);
+
         let memory = self.memories.entry(process.id).or_default();
         // Two unidentified readers may be different processes, so neither replaces the other's
         // value.
@@ -242,6 +243,7 @@ impl SecretHistory {
             memory.own.keep_until_exit(read.value);
         }
         memory.first_read.get_or_insert(moment);
+
         let mut child = process.id;
         let mut circulates_from = moment;
         for ancestor in &process.ancestors {
@@ -259,6 +261,7 @@ impl SecretHistory {
             circulates_from = child.start_moment();
             child = *ancestor;
         }
+
         self.circulating.begin(read, circulates_from, None);
         if is_variable {
             self.circulating.keep_until_exit(read.value);
@@ -350,6 +353,7 @@ impl SecretHistory {
         let mut when = QueryTime::Since(census.began);
         let mut includes_child_reads = true;
         let mut current = process;
+
         // The loop is bounded because PIDs reused within one tick could form a cycle.
         for _ in 0..=family.lineages.len() + census.living.len() {
             if let Some(memory) = self.memories.get(&current) {
@@ -368,12 +372,14 @@ impl SecretHistory {
                     includes_child_reads = false;
                 }
             }
+
             if let Some(kind) = kind
                 && let Some(until) = family.unrecorded_until
                 && until.is_after_start_of(current) != Some(false)
             {
                 found(unrecorded_holder(process, kind));
             }
+
             let lineage = family.lineage(current, census);
             when = QueryTime::Fork(current);
             if kind.is_some() {
@@ -394,5 +400,5 @@ impl SecretHistory {
 }
 
 fn unrecorded_holder(process: ProcessId, kind: HoldKind) -> Holder {
-    Holder { process, value: HeldValue::Unrecorded, kind, at: Timestamp(0) }
+    Holder { process, value: HeldValue::Unrecorded, kind, read_at: None }
 }

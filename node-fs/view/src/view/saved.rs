@@ -120,12 +120,15 @@ impl View {
         let pinned = past.members(&held);
         let mut changes = ViewChanges::default();
         for (ino, (file, old_state)) in &self.past.files {
-            let state = past_state(*old_state, true, pinned.contains(ino));
+            // A sweep revokes nothing.
+            let granted = true;
+            let state = past_state(*old_state, granted, pinned.contains(ino));
             changes.record_transition(*ino, *old_state, state);
             if held(*ino) || pinned.contains(ino) {
                 past.files.insert(*ino, (Arc::clone(file), state));
             }
         }
+
         let states = |past: &Past| past.files.values().map(|(_, state)| *state).collect::<Vec<_>>();
         let same = past.set_dirs.len() == self.past.set_dirs.len()
             && past.files.len() == self.past.files.len()
