@@ -202,10 +202,10 @@ impl AgentHandle {
 
     /// Waits until a manager has confirmed this head of the audit log. Returns at once if no
     /// manager is connected.
-    pub async fn wait_for_audit_head(&self, line: ChainHead) {
+    pub async fn wait_for_audit_head(&self, head: ChainHead) {
         if self.status().manager.is_some() {
-            let mut known = self.confirmed_head.clone();
-            let _shutting_down = known.wait_for(|known| *known == line).await;
+            let mut confirmed = self.confirmed_head.clone();
+            let _shutting_down = confirmed.wait_for(|confirmed| *confirmed == head).await;
         }
     }
 
@@ -272,8 +272,8 @@ pub fn agent(
     let (requests, receiver) = mpsc::unbounded_channel();
     let (status, status_rx) = watch::channel(AgentStatus::default());
     let configured = membership.join.clone();
-    let known = addresses(&membership.node, &membership.managers, &configured);
-    let (managers, managers_rx) = watch::channel(known);
+    let manager_addrs = addresses(&membership.node, &membership.managers, &configured);
+    let (managers, managers_rx) = watch::channel(manager_addrs);
     let (ca, ca_rx) = watch::channel(Vec::new());
     let (confirmed_head, confirmed_head_rx) = watch::channel(ChainHead::default());
     let unknown_services = UnknownServices::default();
@@ -325,9 +325,9 @@ impl Agent {
         // the values of these tasks.
         self.updater.detach();
         loop {
-            let known = self.managers.borrow().clone();
+            let manager_addrs = self.managers.borrow().clone();
             let started = Instant::now();
-            let (served, error) = match failover::next(&known, last.as_deref()) {
+            let (served, error) = match failover::next(&manager_addrs, last.as_deref()) {
                 Some(addr) => {
                     let SessionEnd { last_addr, served, error } = self.session(addr).await;
                     self.silence_limits.on_stream_closed(&last_addr, started.elapsed());

@@ -338,8 +338,8 @@ impl Writer {
 
     /// Writes how many lines were dropped since the last such line.
     fn log_drops(&mut self) {
-        let all = self.counts.dropped.load(Ordering::Relaxed);
-        let count = all - self.logged_drops;
+        let total_drops = self.counts.dropped.load(Ordering::Relaxed);
+        let count = total_drops - self.logged_drops;
         if count == 0 {
             return;
         }
@@ -347,7 +347,7 @@ impl Writer {
         let line = encode(&DroppedLines { at: now_rfc3339(), event: "dropped", count });
         let is_written = log.write(&line);
         if is_written {
-            self.logged_drops = all;
+            self.logged_drops = total_drops;
         }
     }
 

@@ -191,10 +191,10 @@ impl ExitLog {
 
     /// Stores what the platform has reported about an exit.
     pub fn update(&self, exit: &Exit) {
-        if let Some(known) = self.table.lock().exit_mut((exit.run.task, exit.run.process))
-            && (known.is_replaced, &known.report) != (exit.is_replaced, &exit.report)
+        if let Some(stored) = self.table.lock().exit_mut((exit.run.task, exit.run.process))
+            && (stored.is_replaced, &stored.report) != (exit.is_replaced, &exit.report)
         {
-            known.clone_from(exit);
+            stored.clone_from(exit);
             self.changed.notify_one();
         }
     }

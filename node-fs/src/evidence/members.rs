@@ -187,11 +187,12 @@ impl TaskMembers {
     /// An orphan stays in its pid namespace. So a process in a container whose parent is outside
     /// was put there from outside, as by `docker exec`.
     fn is_started_by_engine(&self, pid: u32, stat: &ProcessStat) -> bool {
-        let own = processes::namespace_pids(pid).unwrap_or_default();
+        let nested_pids = processes::namespace_pids(pid).unwrap_or_default();
         // In a cgroup task, the first process of a namespace may come from `unshare --fork`.
-        own.len() > 1
-            && (self.is_volume || own.last() != Some(&1))
-            && processes::namespace_pids(stat.parent).is_ok_and(|parents| parents.len() < own.len())
+        nested_pids.len() > 1
+            && (self.is_volume || nested_pids.last() != Some(&1))
+            && processes::namespace_pids(stat.parent)
+                .is_ok_and(|parents| parents.len() < nested_pids.len())
     }
 }
 
@@ -231,14 +232,15 @@ impl VolumeSearch {
 }
 
 fn search_volumes() -> VolumeSearch {
-    let own = mountinfo::namespace_id("self");
+    let node_namespace = mountinfo::namespace_id("self");
     let mut namespace_volumes: BTreeMap<u64, BTreeSet<TaskId>> = BTreeMap::new();
     let mut holders: BTreeMap<TaskId, Vec<u32>> = BTreeMap::new();
     let mut pods = BTreeMap::new();
     let machine = TaskMembers::search(processes::all, |pid| {
         // A process that has just exited has no namespace, and one that the node may not inspect
         // has no volume either.
-        let Some(namespace) = mountinfo::namespace_id(pid).filter(|number| Some(*number) != own)
+        let Some(namespace) =
+            mountinfo::namespace_id(pid).filter(|number| Some(*number) != node_namespace)
         else {
             return Ok(ProcessStat::read_if_alive(pid)?.is_some());
         };

@@ -164,10 +164,10 @@ impl ReaderTracker {
 
     fn prune(&self, updater: &UpdaterHandle) {
         // In this order, because a task that begins meanwhile must not count as ended.
-        let known = self.readers.lock().table().tasks();
+        let tracked_tasks = self.readers.lock().table().tasks();
         let live = updater.tasks();
         let mut search = MemberSearch::default();
-        for id in known {
+        for id in tracked_tasks {
             match live.get(&id) {
                 Some(task) => {
                     self.take_census(task, None, &mut search);
@@ -189,11 +189,11 @@ impl ReaderTracker {
         search: &mut MemberSearch,
     ) -> (TaskMembers, ProcessCensus) {
         let mut members = search.members(task);
-        let known = self.readers.lock().table().processes(task.id, secret);
-        members.add_living(known);
+        let tracked_processes = self.readers.lock().table().processes(task.id, secret);
+        members.add_living(tracked_processes);
         let census = members.census();
         if members.is_complete {
-            self.readers.lock().apply(&ReadersChange::Counted(task.id, secret, census.clone()));
+            self.readers.lock().apply(&ReadersChange::CensusTaken(task.id, secret, census.clone()));
         }
         (members, census)
     }

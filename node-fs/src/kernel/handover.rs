@@ -124,9 +124,9 @@ impl<F: Filesystem> FuseSession<F> {
 /// Clones the connection's descriptor. Requests that were read from the clone fail when it is
 /// closed.
 fn clone_device(device: BorrowedFd<'_>) -> io::Result<OwnedFd> {
-    let own = File::options().read(true).write(true).open("/dev/fuse")?;
-    sys::clone_fuse_device(device, &own)?;
-    Ok(own.into())
+    let clone = File::options().read(true).write(true).open("/dev/fuse")?;
+    sys::clone_fuse_device(device, &clone)?;
+    Ok(clone.into())
 }
 
 /// Answers FUSE_INIT. The error `ENOENT` means that an earlier worker has already answered it.

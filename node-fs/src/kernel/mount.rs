@@ -456,18 +456,18 @@ pub(crate) fn is_bound(connection: u32, path: &Path) -> io::Result<bool> {
         entry.fs_type == FS_TYPE && entry.minor == connection && entry.root == Path::new("/")
     };
     let elsewhere = |entry: &MountEntry| here(entry) && entry.mount_point != path;
-    let own = mountinfo::read()?;
-    if own.iter().any(|entry| here(entry) && mount_point_id(entry).is_some()) {
+    let node_mounts = mountinfo::read()?;
+    if node_mounts.iter().any(|entry| here(entry) && mount_point_id(entry).is_some()) {
         return Ok(false);
     }
 
-    let root = mountinfo::top_mount_at(&own, Path::new("/"));
+    let root = mountinfo::top_mount_at(&node_mounts, Path::new("/"));
     let is_container = |mounts: &[MountEntry]| {
         let facts = |entry: &MountEntry| (entry.minor, entry.root.clone(), entry.source.clone());
         mountinfo::top_mount_at(mounts, Path::new("/")).map(facts) != root.map(facts)
     };
     let others = mountinfo::other_namespaces();
-    Ok(own.iter().any(elsewhere)
+    Ok(node_mounts.iter().any(elsewhere)
         || others.iter().map(|namespace| &namespace.mounts).any(|mounts| {
             mounts.iter().any(elsewhere) || (is_container(mounts) && mounts.iter().any(here))
         }))
@@ -477,12 +477,12 @@ pub(crate) fn is_bound(connection: u32, path: &Path) -> io::Result<bool> {
 pub(crate) fn wait_until_attached(mount: &OwnedFd) -> io::Result<MountEntry> {
     let id = mountinfo::mount_id_of(mount)?;
     let changes = File::open("/proc/self/mountinfo")?;
-    let limit = Instant::now() + ATTACH_TIMEOUT;
+    let deadline = Instant::now() + ATTACH_TIMEOUT;
     loop {
-        if let Some(own) = mountinfo::read()?.into_iter().find(|entry| entry.id == id) {
-            return Ok(own);
+        if let Some(node_mount) = mountinfo::read()?.into_iter().find(|entry| entry.id == id) {
+            return Ok(node_mount);
         }
-        let remaining = limit.saturating_duration_since(Instant::now());
+        let remaining = deadline.saturating_duration_since(Instant::now());
         let remaining = Timespec { tv_sec: 0, tv_nsec: remaining.subsec_nanos().into() };
         // The kernel reports a change of the mounts as POLLPRI.
         let mut events = [PollFd::new(&changes, PollFlags::PRI)];
@@ -497,11 +497,11 @@ pub(crate) fn wait_until_attached(mount: &OwnedFd) -> io::Result<MountEntry> {
 pub(crate) fn has_stale_mounts(mount: &OwnedFd, path: &Path) -> io::Result<bool> {
     let (Some(dir), Some(name)) = (path.parent(), path.file_name()) else { return Ok(false) };
     let path = dir.canonicalize()?.join(name);
-    let own = wait_until_attached(mount)?;
+    let node_mount = wait_until_attached(mount)?;
     let is_other = |entry: &MountEntry| {
         entry.fs_type == FS_TYPE
-            && entry.minor != own.minor
-            && (entry.mount_point == path || mount_point_id(entry) == mount_point_id(&own))
+            && entry.minor != node_mount.minor
+            && (entry.mount_point == path || mount_point_id(entry) == mount_point_id(&node_mount))
     };
     let others = mountinfo::other_namespaces();
     let others = others.iter().flat_map(|other| &other.mounts);

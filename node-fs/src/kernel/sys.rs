@@ -247,10 +247,10 @@ pub fn signal_fd(signals: &[i32]) -> io::Result<OwnedFd> {
         }
     }
     // SAFETY: `set` is initialised; the null pointer means that the old mask is not returned.
-    let failed =
+    let errno =
         unsafe { libc::pthread_sigmask(libc::SIG_BLOCK, &raw const set, std::ptr::null_mut()) };
-    if failed != 0 {
-        return Err(io::Error::from_raw_os_error(failed));
+    if errno != 0 {
+        return Err(io::Error::from_raw_os_error(errno));
     }
     // SAFETY: `set` is initialised.
     owned(unsafe { libc::signalfd(-1, &raw const set, libc::SFD_CLOEXEC | libc::SFD_NONBLOCK) })

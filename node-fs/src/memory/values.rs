@@ -129,8 +129,8 @@ impl SealedValues {
 
     /// The extent of each value, for the saved state.
     pub fn extents(&self) -> Vec<(ShownValue, Extent)> {
-        let all = self.sealed.read();
-        all.iter().map(|(shown, sealed)| (*shown, sealed.extent())).collect()
+        let values = self.sealed.read();
+        values.iter().map(|(shown, sealed)| (*shown, sealed.extent())).collect()
     }
 
     /// The memory that contains the values.
@@ -140,9 +140,9 @@ impl SealedValues {
 
     /// Drops these values.
     pub fn remove(&self, unwanted: &BTreeSet<ShownValue>) {
-        let mut all = self.sealed.write();
+        let mut values = self.sealed.write();
         for shown in unwanted {
-            all.remove(shown);
+            values.remove(shown);
         }
     }
 

@@ -89,11 +89,11 @@ pub(super) struct InheritGuard<'a>(NamedFds<'a>);
 
 impl<'a> InheritGuard<'a> {
     pub(super) fn set(descriptors: NamedFds<'a>) -> io::Result<Self> {
-        let all = Self(descriptors);
-        for (_, fd) in &all.0 {
+        let guard = Self(descriptors);
+        for (_, fd) in &guard.0 {
             fcntl_setfd(fd, FdFlags::empty())?;
         }
-        Ok(all)
+        Ok(guard)
     }
 }
 

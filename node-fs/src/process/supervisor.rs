@@ -317,13 +317,13 @@ impl Supervisor {
     /// of another version. So if the content behind a descriptor changes its meaning, change the
     /// name too.
     fn named_fds(&self) -> NamedFds<'_> {
-        let mut all = self.inherited_fds.named();
-        all.extend(self.keeper.iter().map(|fd| (KEEPER.to_owned(), fd.as_fd())));
+        let mut fds = self.inherited_fds.named();
+        fds.extend(self.keeper.iter().map(|fd| (KEEPER.to_owned(), fd.as_fd())));
         if let Some(connection) = self.connection.named_fds() {
-            all.extend(connection);
-            all.push((connection::LOCK.to_owned(), self.mount_point.as_fd()));
+            fds.extend(connection);
+            fds.push((connection::LOCK.to_owned(), self.mount_point.as_fd()));
         }
-        all
+        fds
     }
 
     /// If the worker has exited, schedules the next one.

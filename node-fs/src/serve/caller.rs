@@ -288,8 +288,8 @@ fn open_thread(pid: Pid) -> io::Result<OwnedFd> {
 }
 
 fn kernel_has_pidfd_info() -> bool {
-    let own = open_thread(rustix::thread::gettid());
-    own.and_then(sys::pidfd_info).is_ok_and(|info| info.cgroup.is_some())
+    let pidfd = open_thread(rustix::thread::gettid());
+    pidfd.and_then(sys::pidfd_info).is_ok_and(|info| info.cgroup.is_some())
 }
 
 /// A map of limited size. When `recent` is full, the entries in `older` are dropped. Then the

@@ -345,25 +345,25 @@ impl Mounter {
         let batch = self.renaming.load();
         let text = std::str::from_utf8(name).ok();
         if let (Some(batch), Some(name)) = (&*batch, text) {
-            let known = |ino: Option<Ino>, name_ttl| -> Result<LookupEntry, Denial> {
+            let entry_for = |ino: Option<Ino>, name_ttl| -> Result<LookupEntry, Denial> {
                 let attr: Attr = view.attr(ino.ok_or(Denial::NoEntry)?)?;
                 Ok(LookupEntry { attr, name_ttl })
             };
             if let Some(change) = batch.hidden(directory, name) {
-                return known(change.new, INFINITE_TTL);
+                return entry_for(change.new, INFINITE_TTL);
             }
             if let Some(change) = batch.named(directory, name) {
                 // Only the mounter may get this answer: a task may have read the new file already.
                 // If the kernel never looked up the old file, it may be gone already.
-                return known(change.old, Duration::ZERO).map_err(|_gone| Denial::NoEntry);
+                return entry_for(change.old, Duration::ZERO).map_err(|_gone| Denial::NoEntry);
             }
         }
         // The kernel asks twice for the directory of an ended task. First it checks the name that
         // it knows, and Linux 7.3 keeps this name after an error such as EACCES. Then it looks the
         // name up again, and after ENOENT it would remember that the task has no directory.
-        let is_first = || text.is_some_and(|name| self.forgetting.lock().remove(name));
+        let take_first_lookup = || text.is_some_and(|name| self.forgetting.lock().remove(name));
         view.lookup_for_mounter(directory, name).map_err(|denied| match denied {
-            Denial::NoEntry if directory == Ino::ROOT && !is_first() => Denial::WrongTask,
+            Denial::NoEntry if directory == Ino::ROOT && !take_first_lookup() => Denial::WrongTask,
             denied => denied,
         })
     }

@@ -96,8 +96,8 @@ pub fn check_pod_namespaces() -> Result<(), RequirementError> {
 
 /// Checks that this process can find the cgroup of a caller. It tries this with itself.
 pub fn check_identity(callers: &CallerResolver) -> Result<(), RequirementError> {
-    let own = rustix::thread::gettid().as_raw_nonzero().get().cast_unsigned();
-    let cgroup = callers.cgroup_of(own).ok().flatten().ok_or(RequirementError::NoIdentity)?;
+    let thread_id = rustix::thread::gettid().as_raw_nonzero().get().cast_unsigned();
+    let cgroup = callers.cgroup_of(thread_id).ok().flatten().ok_or(RequirementError::NoIdentity)?;
     callers.lineage(cgroup).map(drop).map_err(|_| RequirementError::NoIdentity)
 }
 

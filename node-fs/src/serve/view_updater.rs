@@ -703,8 +703,8 @@ impl ViewUpdater {
             Selection::Only(changed) => changed.clone(),
             Selection::All => {
                 let assigned = self.assignment.tasks.iter().map(|task| task.id);
-                let known = self.memory.tasks().chain(assigned).chain(view.tasks());
-                known.chain(self.registry.ids().iter().copied()).collect()
+                let task_ids = self.memory.tasks().chain(assigned).chain(view.tasks());
+                task_ids.chain(self.registry.ids().iter().copied()).collect()
             }
         }
     }

@@ -114,8 +114,8 @@ impl WaitingRequests {
     /// and only on kernels that do not resend them.
     pub fn requeue_in_kernel(&self) {
         // After ESTALE, the kernel looks up the whole path once more.
-        let all = std::mem::take(&mut *self.held.lock());
-        for request in all {
+        let requests = std::mem::take(&mut *self.held.lock());
+        for request in requests {
             request.reply.error(errno(Denial::Stale));
         }
     }

@@ -163,12 +163,12 @@ impl OfflineTasks {
         if self.started.is_empty() {
             return Arc::clone(assignment);
         }
-        let mut all = Assignment::clone(assignment);
-        all.tasks.extend(self.started.values().cloned());
+        let mut merged = Assignment::clone(assignment);
+        merged.tasks.extend(self.started.values().cloned());
         // The sort is stable, so the managers' entry wins over a duplicate.
-        all.tasks.sort_by_key(|task| task.id);
-        all.tasks.dedup_by_key(|task| task.id);
-        Arc::new(all)
+        merged.tasks.sort_by_key(|task| task.id);
+        merged.tasks.dedup_by_key(|task| task.id);
+        Arc::new(merged)
     }
 }
 

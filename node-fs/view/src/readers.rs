@@ -82,7 +82,7 @@ pub enum ReadersChange {
     /// The record of this task's reads before this moment is lost.
     Lost(TaskId, KernelMoment),
     /// A complete census of a task, for one secret or for all.
-    Counted(TaskId, Option<SecretId>, ProcessCensus),
+    CensusTaken(TaskId, Option<SecretId>, ProcessCensus),
     Ended(TaskId),
 }
 
@@ -92,7 +92,7 @@ pub struct Readers(BTreeMap<TaskId, TaskReads>);
 
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 struct TaskReads {
-    family: ProcessTree,
+    process_tree: ProcessTree,
     secrets: BTreeMap<SecretId, SecretHistory>,
 }
 
@@ -106,17 +106,17 @@ impl Readers {
                 true
             }
             ReadersChange::Lost(task, moment) => {
-                self.0.entry(*task).or_default().family.unrecorded_until = Some(*moment);
+                self.0.entry(*task).or_default().process_tree.unrecorded_until = Some(*moment);
                 true
             }
-            ReadersChange::Counted(task, secret, census) => {
-                let Some(TaskReads { family, secrets }) = self.0.get_mut(task) else {
+            ReadersChange::CensusTaken(task, secret, census) => {
+                let Some(TaskReads { process_tree, secrets }) = self.0.get_mut(task) else {
                     return false;
                 };
-                let mut is_changed = family.update(census);
+                let mut is_changed = process_tree.update(census);
                 for (id, history) in secrets {
                     if secret.is_none_or(|secret| secret == *id) {
-                        is_changed |= history.prune(family, census);
+                        is_changed |= history.prune(process_tree, census);
                     }
                 }
                 is_changed
@@ -146,7 +146,7 @@ impl Readers {
 
     /// Whether processes of the task may have read something that is not in the table.
     pub fn has_unrecorded(&self, task: TaskId) -> bool {
-        self.0.get(&task).is_some_and(|task| task.family.unrecorded_until.is_some())
+        self.0.get(&task).is_some_and(|task| task.process_tree.unrecorded_until.is_some())
     }
 
     /// The processes in `census` that may hold the secret. Apply the census first, if it is
@@ -154,7 +154,7 @@ impl Readers {
     pub fn holders(&self, task: TaskId, secret: SecretId, census: &ProcessCensus) -> Vec<Holder> {
         let Some(task) = self.0.get(&task) else { return Vec::new() };
         let unread = SecretHistory::default();
-        task.secrets.get(&secret).unwrap_or(&unread).holders(&task.family, census)
+        task.secrets.get(&secret).unwrap_or(&unread).holders(&task.process_tree, census)
     }
 
     /// The newest read of a secret in a task.
@@ -176,7 +176,7 @@ impl Readers {
             task.secrets.iter().filter(|(id, _)| secret.is_none_or(|secret| secret == **id));
         selected
             .flat_map(|(_, history)| history.processes())
-            .chain(task.family.processes())
+            .chain(task.process_tree.processes())
             .collect()
     }
 

@@ -151,13 +151,13 @@ impl TaskTree {
             }
         }
 
-        let all: Vec<Arc<ShownFile>> = files.values().cloned().collect();
+        let file_list: Vec<Arc<ShownFile>> = files.values().cloned().collect();
         let layouts =
-            Layouts::for_tree(&all, |view_kind, path| numbering.dir(view_kind, &task, path))?;
-        let set = if all.is_empty() {
+            Layouts::for_tree(&file_list, |view_kind, path| numbering.dir(view_kind, &task, path))?;
+        let set = if file_list.is_empty() {
             None
         } else {
-            Some(Arc::new(FileSet::from_tree(&layouts, task, all, numbering)?))
+            Some(Arc::new(FileSet::from_tree(&layouts, task, file_list, numbering)?))
         };
         Ok(Self { task, source: source.clone(), incarnation, grants, files, layouts, set })
     }

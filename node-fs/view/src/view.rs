@@ -191,7 +191,7 @@ impl View {
         now: Timestamp,
         held: impl Fn(Ino) -> bool,
     ) -> (Self, ViewChanges) {
-        let all = self
+        let all_tasks = self
             .current
             .directories
             .values()
@@ -199,7 +199,7 @@ impl View {
             .chain(assignment.tasks.iter().map(|task| &task.id))
             .copied()
             .collect();
-        self.next_incremental(&all, assignment, live, now, held)
+        self.next_incremental(&all_tasks, assignment, live, now, held)
     }
 
     /// The incremental form of [`View::next`]. `touched` must contain every task that has changed
@@ -362,10 +362,10 @@ impl View {
     }
 
     /// Rejects a new tree if one of its inode numbers is in use; the older inode keeps the number.
-    /// `taken` holds the numbers of this view's trees, plus those added to the next view so far.
+    /// `inode_owners` holds the numbers of this view's trees, plus those added to the next view so far.
     fn check_collisions(
         &self,
-        taken: &SharedMap<Ino, TaskId>,
+        inode_owners: &SharedMap<Ino, TaskId>,
         tree: TaskTree,
     ) -> Result<Arc<TaskTree>, TaskRefusal> {
         let mut seen = BTreeSet::new();
@@ -373,7 +373,7 @@ impl View {
             let is_other_inode = self.owner(ino).is_some_and(|task| {
                 task != tree.task || self.file(ino).is_some() != tree.files.contains_key(&ino)
             });
-            let is_taken = taken.get(&ino).is_some_and(|task| *task != tree.task);
+            let is_taken = inode_owners.get(&ino).is_some_and(|task| *task != tree.task);
             if !seen.insert(ino) || is_other_inode || is_taken {
                 return Err(TaskRefusal::Collision { ino });
             }

@@ -27,14 +27,14 @@ const STABLE_STREAM_DELAY: Duration = Duration::from_secs(60);
 /// Each node has its own order (rendezvous hashing). So the nodes spread over the managers. When a
 /// manager is lost, its nodes spread over the remaining managers.
 pub(super) fn addresses(node: &NodeId, managers: &[String], configured: &[String]) -> Vec<String> {
-    let mut all = managers.to_vec();
-    all.sort_by_cached_key(|manager| {
+    let mut addrs = managers.to_vec();
+    addrs.sort_by_cached_key(|manager| {
         let mut hasher = DefaultHasher::new();
         (node.as_str(), manager).hash(&mut hasher);
         hasher.finish()
     });
-    all.extend(configured.iter().filter(|addr| !managers.contains(addr)).cloned());
-    all
+    addrs.extend(configured.iter().filter(|addr| !managers.contains(addr)).cloned());
+    addrs
 }
 
 /// The manager to call next. `last` is the previous manager, which was lost or did not answer.

@@ -188,7 +188,7 @@ impl Agent {
                     if *served && !calls.reporting_revision =>
                 {
                     calls.reporting_revision = true;
-                    work.spawn(report(link.client.clone(), calls.stream, revision?));
+                    work.spawn(report_revision(link.client.clone(), calls.stream, revision?));
                 }
                 Ok(head) = unconfirmed_head(&mut self.audit_head, confirmed),
                     if *served && !calls.reporting_audit =>
@@ -276,8 +276,8 @@ impl Agent {
     /// Whether `identity` is still the node's current certificate.
     fn is_current_identity(&self, identity: Option<&Arc<Identity>>) -> bool {
         match (self.membership.tls.identity(), identity) {
-            (Some(now), Some(then)) => Arc::ptr_eq(&now, then),
-            (now, then) => now.is_none() && then.is_none(),
+            (Some(current), Some(used)) => Arc::ptr_eq(&current, used),
+            (current, used) => current.is_none() && used.is_none(),
         }
     }
 
@@ -285,9 +285,9 @@ impl Agent {
     /// in the list if a new connection to it would have shorter timeouts.
     fn preferred(&mut self, link: &Link) -> Vec<String> {
         self.silence_limits.on_stream_alive(&link.addr, link.since.elapsed());
-        let known = self.managers.borrow();
-        let mut preferred = failover::preferred(&known, &link.addr).to_vec();
-        if self.silence_limits.timeouts(&link.addr, known.len()).keepalive_timeout
+        let manager_addrs = self.managers.borrow();
+        let mut preferred = failover::preferred(&manager_addrs, &link.addr).to_vec();
+        if self.silence_limits.timeouts(&link.addr, manager_addrs.len()).keepalive_timeout
             < link.timeouts.keepalive_timeout
         {
             preferred.push(link.addr.clone());
@@ -354,10 +354,10 @@ impl Agent {
     /// Applies what a chunk says about the managers, the node's hostname and the root CA.
     fn update_cluster_info(&self, chunk: &v1::AssignmentPart) {
         if !chunk.managers.is_empty() {
-            let known = addresses(&self.membership.node, &chunk.managers, &self.configured);
+            let manager_addrs = addresses(&self.membership.node, &chunk.managers, &self.configured);
             self.managers.send_if_modified(|current| {
-                let is_modified = *current != known;
-                *current = known;
+                let is_modified = *current != manager_addrs;
+                *current = manager_addrs;
                 is_modified
             });
         }
@@ -403,9 +403,9 @@ impl Agent {
     /// a manager has answered or [`HOLD_TIMEOUT`] has passed.
     fn publish_held(&mut self) -> Result<bool, AgentError> {
         let Some((since, change)) = self.held.take() else { return Ok(false) };
-        let shown = self.updater.revision().incarnation;
+        let shown_incarnation = self.updater.revision().incarnation;
         let next = change.assignment.revision;
-        let is_restored = shown != 0 && shown != next.incarnation;
+        let is_restored = shown_incarnation != 0 && shown_incarnation != next.incarnation;
         if is_restored && self.task_calls.is_reclaiming() && since.elapsed() < HOLD_TIMEOUT {
             self.held = Some((since, change));
             return Ok(false);
@@ -566,7 +566,7 @@ fn status_error(addr: &str, status: &Status) -> AgentError {
     }
 }
 
-async fn report(mut client: Client, stream: u64, revision: Revision) -> FinishedCall {
+async fn report_revision(mut client: Client, stream: u64, revision: Revision) -> FinishedCall {
     let request =
         v1::ReportRequest { revision: Some(records::revision_ref(revision)), ..Default::default() };
     match timeout(CALL_TIMEOUT, client.report(request)).await {
@@ -580,24 +580,28 @@ async fn report(mut client: Client, stream: u64, revision: Revision) -> Finished
     }
 }
 
-/// Waits until the head of the audit log differs from `known`, which a manager has confirmed.
+/// Waits until the head of the audit log differs from `confirmed`, which a manager has confirmed.
 async fn unconfirmed_head(
     audit_head: &mut watch::Receiver<ChainHead>,
-    known: ChainHead,
+    confirmed: ChainHead,
 ) -> Result<ChainHead, RecvError> {
-    audit_head.wait_for(|last| *last != known).await.map(|last| *last)
+    audit_head.wait_for(|last| *last != confirmed).await.map(|last| *last)
 }
 
 /// Reports the head of the audit log. Older managers ignore it.
-async fn report_audit(mut client: Client, shown: Revision, last: ChainHead) -> FinishedCall {
-    let hash = last.hash.to_vec().into();
+async fn report_audit(
+    mut client: Client,
+    shown_revision: Revision,
+    head: ChainHead,
+) -> FinishedCall {
+    let hash = head.hash.to_vec().into();
     let request = v1::ReportRequest {
-        revision: Some(records::revision_ref(shown)),
-        audit_head: Some(v1::AuditHead { seq: last.seq, hash, at: 0 }),
+        revision: Some(records::revision_ref(shown_revision)),
+        audit_head: Some(v1::AuditHead { seq: head.seq, hash, at: 0 }),
         ..Default::default()
     };
     if let Ok(Ok(_)) = timeout(CALL_TIMEOUT, client.report(request)).await {
-        return FinishedCall::Audited(Some(last));
+        return FinishedCall::Audited(Some(head));
     }
     sleep(RETRY_DELAY).await;
     FinishedCall::Audited(None)
@@ -605,11 +609,11 @@ async fn report_audit(mut client: Client, shown: Revision, last: ChainHead) -> F
 
 async fn report_reads(
     mut client: Client,
-    shown: Revision,
+    shown_revision: Revision,
     reads: Arc<DailyReads>,
     mut report: v1::ReportRequest,
 ) -> FinishedCall {
-    report.revision = Some(records::revision_ref(shown));
+    report.revision = Some(records::revision_ref(shown_revision));
     let count = report.reads.len();
     let lost = report.lost_reads;
     match timeout(CALL_TIMEOUT, client.report(report)).await {

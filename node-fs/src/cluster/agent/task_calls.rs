@@ -255,23 +255,23 @@ impl PendingTaskCalls {
     ///   managers.
     pub(super) fn reconcile(&mut self, assignment: &Assignment, live: &LiveTasks) -> Vec<TaskId> {
         let revision = assignment.revision;
-        let assigned = |task: &TaskId| assignment.find(*task).is_some();
+        let is_assigned = |task: &TaskId| assignment.find(*task).is_some();
         // After a restore from a backup, the managers may again have tasks that have already ended.
         // The ends of these tasks have to be reported again.
         if mem::replace(&mut self.incarnation, revision.incarnation) != revision.incarnation {
             self.reported_ends.clear();
         }
-        self.reported_ends.retain(|task, claimed| *claimed > revision || assigned(task));
-        self.reclaiming.retain(|task| !assigned(task));
+        self.reported_ends.retain(|task, claimed| *claimed > revision || is_assigned(task));
+        self.reclaiming.retain(|task| !is_assigned(task));
 
         let (unknown, unassigned) = differences(assignment, live);
         for task in unknown {
             // Skip the tasks that this worker knows. Their ends are reported separately, with the
             // real reasons.
-            let known = self.claimed.contains_key(task)
+            let is_tracked = self.claimed.contains_key(task)
                 || self.claims.contains_key(task)
                 || self.reported_ends.contains_key(task);
-            if !known {
+            if !is_tracked {
                 let reason = "the node no longer has it".to_owned();
                 self.ends.entry(*task).or_insert(PendingEnd { reason, in_flight: false });
             }

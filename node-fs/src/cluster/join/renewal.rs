@@ -102,9 +102,9 @@ impl CertificateRenewal {
     /// Saves the managers' new addresses. Without them, the node could find no manager after a
     /// reboot.
     fn save_managers(&mut self) {
-        let known = self.managers.borrow_and_update().clone();
+        let addrs = self.managers.borrow_and_update().clone();
         let join = &self.membership.join;
-        let managers: Vec<String> = known.into_iter().filter(|addr| !join.contains(addr)).collect();
+        let managers: Vec<String> = addrs.into_iter().filter(|addr| !join.contains(addr)).collect();
         let Some(identity) = self.membership.tls.identity() else { return };
         let roots = self.membership.tls.roots();
         match self.store.save(&identity, &roots, &managers, join) {
@@ -177,8 +177,8 @@ fn renew_at(subject: &PeerIdentity, fraction: f64) -> u64 {
     issued + lifetime.mul_f64(0.5 + 0.3 * fraction.clamp(0.0, 1.0)).as_secs()
 }
 
-fn retry_after(subject: &PeerIdentity, now: u64) -> Duration {
-    let remaining = Duration::from_secs(subject.not_after.saturating_sub(now));
+fn retry_after(subject: &PeerIdentity, now_unix_secs: u64) -> Duration {
+    let remaining = Duration::from_secs(subject.not_after.saturating_sub(now_unix_secs));
     (remaining / 10).clamp(MIN_RETRY_DELAY, MAX_RETRY_DELAY)
 }
 

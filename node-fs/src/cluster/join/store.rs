@@ -60,15 +60,15 @@ impl IdentityStore {
     /// Opens the identity store in the data directory. Creates the directory if it is missing, and sets
     /// the directory's mode to 0700.
     pub fn open(data_dir: &Path) -> Result<Self, StoreError> {
-        let failed = |doing| file_error(doing, data_dir);
+        let io_error = |doing| file_error(doing, data_dir);
         std::fs::DirBuilder::new()
             .recursive(true)
             .mode(0o700)
             .create(data_dir)
-            .map_err(failed("create the data folder"))?;
+            .map_err(io_error("create the data folder"))?;
         let permissions = std::fs::Permissions::from_mode(0o700);
         std::fs::set_permissions(data_dir, permissions)
-            .map_err(failed("protect the data folder"))?;
+            .map_err(io_error("protect the data folder"))?;
         Ok(Self::at(data_dir))
     }
 
@@ -83,19 +83,19 @@ impl IdentityStore {
 
     /// Reads the identity. `None` if this node has no identity yet.
     pub fn load(&self) -> Result<Option<StoredIdentity>, StoreError> {
-        let failed = |doing| file_error(doing, &self.path);
+        let io_error = |doing| file_error(doing, &self.path);
         let file = match std::fs::File::open(&self.path) {
             Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(None),
-            file => file.map_err(failed("open"))?,
+            file => file.map_err(io_error("open"))?,
         };
-        let metadata = file.metadata().map_err(failed("look at"))?;
+        let metadata = file.metadata().map_err(io_error("look at"))?;
         let mode = metadata.mode() & 0o7777;
         let uid = metadata.uid();
         if mode & 0o077 != 0 || uid != rustix::process::geteuid().as_raw() {
             return Err(StoreError::Exposed { path: self.path.clone(), mode, uid });
         }
         let mut bytes = Zeroizing::new(Vec::with_capacity(16 << 10));
-        file.take(MAX_BYTES).read_to_end(&mut bytes).map_err(failed("read"))?;
+        file.take(MAX_BYTES).read_to_end(&mut bytes).map_err(io_error("read"))?;
         self.decode(&bytes).map(Some)
     }
 

@@ -97,14 +97,14 @@ impl AuditLog {
 
     /// Logs the first of a series of failures. Returns whether `result` is a success.
     fn track_result(&mut self, result: io::Result<()>) -> bool {
-        let failed = result.is_err();
+        let has_failed = result.is_err();
         if let Err(error) = result
             && !self.failing
         {
             tracing::error!(%error, folder = %self.dir.display(), "cannot write the audit of opens");
         }
-        self.failing = failed;
-        !failed
+        self.failing = has_failed;
+        !has_failed
     }
 
     fn try_write(&mut self, record: &str) -> io::Result<()> {

@@ -152,12 +152,12 @@ impl<'a> ReplicaSearch<'a> {
         usage: &VersionUse,
     ) -> Option<Replica> {
         let exits = &self.sources.crash_watcher.exits;
-        let mut held: Vec<ProcessHandle> = pids
+        let mut handles: Vec<ProcessHandle> = pids
             .iter()
             .filter_map(|pid| ProcessHandle::open(members.processes.get(pid)?.id(*pid)))
             .collect();
-        held.sort_by_key(|process| process.id.start_order());
-        let (run, status) = match held.first() {
+        handles.sort_by_key(|process| process.id.start_order());
+        let (run, status) = match handles.first() {
             Some(main) => self.describe(task, main)?,
             None => idle_pod(task)?,
         };
@@ -173,11 +173,11 @@ impl<'a> ReplicaSearch<'a> {
         if has_read && exits.receipt(task.id).is_none() {
             exits.record_receipt(task.id);
         }
-        for process in &held {
+        for process in &handles {
             exits.watch(Run { process: process.id, ..run.clone() }, process);
         }
 
-        let started_at = held.last().map_or(task.since, |newest| started_at(newest.id));
+        let started_at = handles.last().map_or(task.since, |newest| started_at(newest.id));
         let receipt = exits.receipt(task.id).unwrap_or_default();
         let report = v1::ReplicaReport {
             run: Some(run_report(task.id, run.process, &status, started_at, receipt)),
@@ -190,7 +190,7 @@ impl<'a> ReplicaSearch<'a> {
         Some(Replica {
             task: task.clone(),
             run,
-            processes: held.iter().map(|process| process.id).collect(),
+            processes: handles.iter().map(|process| process.id).collect(),
             status,
             report,
         })

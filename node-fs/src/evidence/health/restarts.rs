@@ -78,7 +78,7 @@ impl RestartOrders {
         platforms: &mut Platforms,
         sources: &HealthSources,
     ) -> Vec<v1::FailedOrder> {
-        let mut failed = Vec::new();
+        let mut failed_orders = Vec::new();
         for order in &request.orders {
             let is_target =
                 |run: &Run| run.task.as_str() == order.task && run_key(run.process) == order.run;
@@ -88,8 +88,9 @@ impl RestartOrders {
 
             let state = platforms.query(&run.workload);
             let key = (order.task.clone(), order.run.clone(), request.change);
-            let mut fail =
-                |reason| failed.push(v1::FailedOrder { order: Some(order.clone()), why: reason });
+            let mut fail = |reason| {
+                failed_orders.push(v1::FailedOrder { order: Some(order.clone()), why: reason })
+            };
             let started = self.started.get_mut(&key);
             if replica.is_none() && matches!(state, WorkloadState::Removed) {
                 fail(None);
@@ -113,7 +114,7 @@ impl RestartOrders {
                 }
             }
         }
-        failed
+        failed_orders
     }
 
     fn start(

@@ -47,8 +47,8 @@ fn mapped_minor(line: &str, names: &BTreeSet<&[u8]>) -> Option<u32> {
 /// The node's own mounts count, too, because a process does not see those outside its `chroot`.
 fn live_mounts(pid: u32, mount: &Path) -> io::Result<Vec<MountEntry>> {
     let mut mounts = mountinfo::read()?;
-    let own = mountinfo::top_mount_at(&mounts, mount).map(|entry| entry.minor);
+    let live_minor = mountinfo::top_mount_at(&mounts, mount).map(|entry| entry.minor);
     mounts.extend(mountinfo::read_for(pid)?);
-    mounts.retain(|entry| entry.fs_type != "fuse.keyhole" || Some(entry.minor) == own);
+    mounts.retain(|entry| entry.fs_type != "fuse.keyhole" || Some(entry.minor) == live_minor);
     Ok(mounts)
 }

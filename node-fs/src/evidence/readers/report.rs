@@ -231,9 +231,9 @@ impl<'a> ReportBuilder<'a> {
 
         let mut reads = Vec::new();
         for (secret, shown) in shown {
-            let all = holders.remove(&secret).unwrap_or_default().into_iter();
+            let secret_holders = holders.remove(&secret).unwrap_or_default().into_iter();
             let (mut readers, mut holders): (Vec<_>, Vec<_>) =
-                all.partition(|holder| shown.contains(&holder.value));
+                secret_holders.partition(|holder| shown.contains(&holder.value));
             if !with_readers {
                 readers.clear();
             }

@@ -59,17 +59,17 @@ impl ReaderTracker {
         search: &mut MemberSearch,
     ) -> (TaskMembers, VersionUse) {
         let view = updater.published_view().view().clone();
-        let shown: BTreeSet<(SecretId, Version)> =
+        let shown_versions: BTreeSet<(SecretId, Version)> =
             view.files(task.id).map(|file| (file.value.secret, file.value.version)).collect();
         // The numbers decide, so that a restore does not restart every task.
         let is_shown = |secret, value| match value {
-            HeldValue::Version { version, .. } => shown.contains(&(secret, version)),
+            HeldValue::Version { version, .. } => shown_versions.contains(&(secret, version)),
             HeldValue::Unrecorded => false,
         };
 
-        let own = search.members(task);
+        let current_members = search.members(task);
         let (mut members, census) = self.take_census(task, None, search);
-        let mut open = open_file_holders(self, &view, task, &mut members, search);
+        let mut open_holders = open_file_holders(self, &view, task, &mut members, search);
 
         let mut usage = VersionUse::default();
         for (&secret, pattern) in secrets {
@@ -77,7 +77,7 @@ impl ReaderTracker {
             let mut holders = readers.table().holders(task.id, secret, &census);
             let last = readers.table().last_read(task.id, secret).map(|last| last.value);
             drop(readers);
-            holders.extend(open.remove(&secret).unwrap_or_default());
+            holders.extend(open_holders.remove(&secret).unwrap_or_default());
             holders.retain(|holder| pattern.counts(holder.kind) && !is_shown(secret, holder.value));
             usage.holders.extend(holders.iter().map(|holder| holder.process.pid));
             match last {
@@ -89,12 +89,12 @@ impl ReaderTracker {
                 }
                 // A pod that restarts in place never reads a secret again that it has lost.
                 Some(_) => {
-                    usage.has_old_read |=
-                        pattern.counts(HoldKind::Read) && shown.iter().any(|(id, _)| *id == secret)
+                    usage.has_old_read |= pattern.counts(HoldKind::Read)
+                        && shown_versions.iter().any(|(id, _)| *id == secret)
                 }
                 None => {}
             }
         }
-        (own, usage)
+        (current_members, usage)
     }
 }

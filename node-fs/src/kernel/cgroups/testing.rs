@@ -66,7 +66,7 @@ impl Sleeper {
         self.0.wait().unwrap()
     }
 
-    pub(crate) fn runs(&mut self) -> bool {
+    pub(crate) fn is_running(&mut self) -> bool {
         self.0.try_wait().unwrap().is_none()
     }
 }

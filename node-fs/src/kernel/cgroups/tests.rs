@@ -159,7 +159,7 @@ fn all_processes_are_killed_also_one_by_one_and_no_others() {
         let mut alive = Sleeper::inside(other.path());
         kill(cgroup.path()).unwrap();
         assert!(killed.iter_mut().all(|sleeper| sleeper.wait().signal() == Some(libc::SIGKILL)));
-        assert!(alive.runs());
+        assert!(alive.is_running());
         drop(alive);
         cgroup.remove().unwrap();
         other.remove().unwrap();

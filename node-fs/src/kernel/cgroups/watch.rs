@@ -92,7 +92,7 @@ impl CgroupWatcher {
             populated_once: false,
         };
 
-        let failed = |source| match source {
+        let watch_error = |source| match source {
             Errno::NOSPC => CgroupError::WatchLimit { limit: "fs.inotify.max_user_watches" },
             Errno::MFILE => CgroupError::WatchLimit { limit: INSTANCE_LIMITS },
             source => CgroupError::system("watch", path)(source.into()),
@@ -105,8 +105,8 @@ impl CgroupWatcher {
             [(parent, removal, name), (&events, WatchFlags::MODIFY, OsStr::new(""))]
         {
             let mut watched = self.watched.lock();
-            let inotify = watched.inotify(&self.watched).map_err(failed)?;
-            let number = inotify::add_watch(inotify, at, flags).map_err(failed)?;
+            let inotify = watched.inotify(&self.watched).map_err(watch_error)?;
+            let number = inotify::add_watch(inotify, at, flags).map_err(watch_error)?;
             let subscribers = watched.subscribers.entry(number).or_default();
             subscribers.entry(name.to_owned()).or_default().push(sender.clone());
             watch.keys.push((number, name.to_owned()));
@@ -242,27 +242,27 @@ impl CgroupWatch {
                     Err(_elapsed) => return CgroupEnd::NeverPopulated,
                 }
             };
-            let now = loop {
+            let events = loop {
                 match self.read_events() {
-                    Ok(now) => break now,
+                    Ok(events) => break events,
                     Err(error) if error.is_gone() => return CgroupEnd::Removed,
                     Err(error) => tracing::error!(%error, "cannot look at a task's cgroup"),
                 }
                 tokio::time::sleep(RETRY_DELAY).await;
             };
-            self.record_events(now, notification == Some(Notification::Changed));
-            if self.populated_once && !now.populated {
+            self.record_events(events, notification == Some(Notification::Changed));
+            if self.populated_once && !events.populated {
                 return CgroupEnd::Emptied;
             }
         }
     }
 
-    fn record_events(&mut self, now: Events, has_changed: bool) {
-        let before = std::mem::replace(&mut self.seen, now);
+    fn record_events(&mut self, events: Events, has_changed: bool) {
+        let before = std::mem::replace(&mut self.seen, events);
         // A change that cannot be seen means that a process entered and left the cgroup very
         // quickly.
-        let unseen_visit = has_changed && !now.populated && now == before;
-        self.populated_once |= now.populated || unseen_visit;
+        let unseen_visit = has_changed && !events.populated && events == before;
+        self.populated_once |= events.populated || unseen_visit;
     }
 
     fn read_events(&self) -> Result<Events, CgroupError> {

@@ -282,14 +282,14 @@ fn service_id(text: &str) -> Result<Option<ServiceId>, RecordError> {
     }
 }
 
-fn offline_task(known: &v1::OfflineTask) -> Result<(AssignedTask, Option<TaskExit>), RecordError> {
-    let task = known.task.as_ref().ok_or_else(|| RecordError::new("task", "(missing)"))?;
+fn offline_task(record: &v1::OfflineTask) -> Result<(AssignedTask, Option<TaskExit>), RecordError> {
+    let task = record.task.as_ref().ok_or_else(|| RecordError::new("task", "(missing)"))?;
     let end = TaskExit {
-        at: Timestamp(known.ended),
-        service: service_id(&known.service_id)?,
-        account: Some(known.account.clone()).filter(|account| !account.is_empty()),
+        at: Timestamp(record.ended),
+        service: service_id(&record.service_id)?,
+        account: Some(record.account.clone()).filter(|account| !account.is_empty()),
     };
-    Ok((records::task(task)?, (known.ended != 0).then_some(end)))
+    Ok((records::task(task)?, (record.ended != 0).then_some(end)))
 }
 
 fn file(known: v1::KnownFile) -> Result<(ShownFile, FileState), RecordError> {

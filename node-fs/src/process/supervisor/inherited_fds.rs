@@ -137,10 +137,13 @@ impl InheritedFds {
 
 /// Opens the control socket. If somebody still listens there, waits a moment: the worker of a
 /// killed supervisor holds the sockets until it exits too.
-fn open_control(path: &Path, mut own: Option<OwnedFd>) -> Result<ControlListener, ListenerError> {
+fn open_control(
+    path: &Path,
+    mut inherited: Option<OwnedFd>,
+) -> Result<ControlListener, ListenerError> {
     let begin = Instant::now();
     loop {
-        match ControlListener::open(path, own.take()) {
+        match ControlListener::open(path, inherited.take()) {
             Err(ListenerError::InUse { .. }) if begin.elapsed() < WORKER_EXIT_TIMEOUT => {
                 std::thread::sleep(CHECK_INTERVAL);
             }
@@ -153,15 +156,15 @@ fn open_control(path: &Path, mut own: Option<OwnedFd>) -> Result<ControlListener
 /// control sockets in one directory, only the first of them has the usual name there.
 fn own_credentials(
     control_socket: &Path,
-    own: Option<OwnedFd>,
+    inherited: Option<OwnedFd>,
 ) -> Result<ControlListener, ListenerError> {
     let usual = control_socket.with_file_name("credentials.sock");
     let other = control_socket.with_extension("credentials.sock");
-    let own = own.map(UnixListener::from);
-    let address = own.as_ref().and_then(|listener| listener.local_addr().ok());
+    let inherited = inherited.map(UnixListener::from);
+    let address = inherited.as_ref().and_then(|listener| listener.local_addr().ok());
     let has_other = address.is_some_and(|address| address.as_pathname() == Some(&other));
     let first = if has_other { &other } else { &usual };
-    match ControlListener::open(first, own.map(OwnedFd::from)) {
+    match ControlListener::open(first, inherited.map(OwnedFd::from)) {
         Err(ListenerError::InUse { .. }) => {
             tracing::warn!(
                 usual = %usual.display(), socket = %other.display(),

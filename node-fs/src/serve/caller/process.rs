@@ -17,13 +17,13 @@ const MAX_ANCESTORS: usize = 16;
 pub fn inspect_process(pid: u32) -> io::Result<Process> {
     let ProcessStat { program, mut parent, start, .. } = ProcessStat::read(pid)?;
     let cgroup = |pid: u32| read(pid, "cgroup");
-    let own = cgroup(pid)?;
+    let process_cgroup = cgroup(pid)?;
     let mut ancestors = Vec::new();
     while parent != 0 && ancestors.len() < MAX_ANCESTORS {
         // If the parent has just exited, its own parent is unknown. A parent outside the cgroup,
         // such as the program behind `docker exec`, does not belong to the task.
         let (Ok(stat), Ok(true)) =
-            (ProcessStat::read(parent), cgroup(parent).map(|other| other == own))
+            (ProcessStat::read(parent), cgroup(parent).map(|other| other == process_cgroup))
         else {
             break;
         };

@@ -140,24 +140,26 @@ impl Process {
         cgroups: &[PathBuf],
         has_files: bool,
     ) -> io::Result<io::Result<()>> {
-        let (own, machine) =
-            match wait_until_attached(&self.mount).and_then(|own| Ok((own, mountinfo::read()?))) {
-                Ok(found) => found,
-                Err(error) => return Ok(Err(error)),
-            };
+        let (node_mount, machine) = match wait_until_attached(&self.mount)
+            .and_then(|node_mount| Ok((node_mount, mountinfo::read()?)))
+        {
+            Ok(found) => found,
+            Err(error) => return Ok(Err(error)),
+        };
         let directories: BTreeSet<&str> = tasks.keys().map(String::as_str).collect();
 
         // Search everywhere first. What is removed in one namespace can vanish from another, which
         // then still needs the new mount.
         let others = mountinfo::other_namespaces();
-        let all = iter::once((None, machine.as_slice()))
+        let mount_tables = iter::once((None, machine.as_slice()))
             .chain(others.iter().map(|other| (Some(other), other.mounts.as_slice())));
         // Few machines need this, and it takes long for many tasks.
         let with_tasks = LazyCell::new(|| namespaces(cgroups));
-        let found: Vec<_> = all
+        let found: Vec<_> = mount_tables
             .flat_map(|(other, mounts)| {
                 let has_task = || other.is_some_and(|other| with_tasks.contains(&other.number));
-                let dead = repair::find_dead(mounts, &own, &machine, &directories, &has_task);
+                let dead =
+                    repair::find_dead(mounts, &node_mount, &machine, &directories, &has_task);
                 let process = other.map(|other| other.process);
                 dead.into_iter().map(move |dead| (process, dead))
             })
@@ -217,8 +219,9 @@ impl Process {
             if !has_files && !inner.iter().all(|mount| mount.has_mount_point(tree)) {
                 return Ok(Err(io::Error::other("the files of a task have not come yet")));
             }
-            let own = dead.has_mapped_ids().then_some(tree);
-            for tree in own.into_iter().chain(inner.iter().filter_map(InnerMount::with_mapped_ids))
+            let mapped_tree = dead.has_mapped_ids().then_some(tree);
+            for tree in
+                mapped_tree.into_iter().chain(inner.iter().filter_map(InnerMount::with_mapped_ids))
             {
                 // Without the mapping, the files have other owners, which is better than no files.
                 if let Err(error) =
@@ -281,13 +284,13 @@ impl Process {
     }
 
     fn create_scratch(&self) -> io::Result<io::Result<ScratchNamespace>> {
-        let own = match wait_until_attached(&self.mount) {
-            Ok(own) => own,
+        let node_mount = match wait_until_attached(&self.mount) {
+            Ok(node_mount) => node_mount,
             Err(error) => return Ok(Err(error)),
         };
         self.in_other_namespace(sys::unshare_mounts, || {
-            let mount_point = own.mount_point;
-            if keyhole_at(&mount_point)?.is_none_or(|top| top.minor != own.minor) {
+            let mount_point = node_mount.mount_point;
+            if keyhole_at(&mount_point)?.is_none_or(|top| top.minor != node_mount.minor) {
                 return Err(io::Error::other("another mount covers that of the node"));
             }
             rustix::mount::mount_change(&mount_point, MountPropagationFlags::PRIVATE)?;

@@ -31,22 +31,22 @@ pub(super) struct DeadMount<'a> {
     pub(super) inner: Vec<&'a MountEntry>,
 }
 
-/// Finds the dead mounts in the table of a namespace. `own` is the mount of this node, `machine`
+/// Finds the dead mounts in the table of a namespace. `node_mount` is the mount of this node, `machine`
 /// has the mounts of the machine, and `tasks` the directories of all live tasks. `has_task` says
 /// whether a task of this node runs in the namespace.
 pub(super) fn find_dead<'a>(
     mounts: &'a [MountEntry],
-    own: &MountEntry,
+    node_mount: &MountEntry,
     machine: &[MountEntry],
     tasks: &BTreeSet<&str>,
     has_task: &dyn Fn() -> bool,
 ) -> Vec<DeadMount<'a>> {
     let is_dead = |entry: &MountEntry| {
         entry.fs_type == FS_TYPE
-            && entry.minor != own.minor
+            && entry.minor != node_mount.minor
             && match mount_point_id(entry) {
-                Some(id) => mount_point_id(own) == Some(id),
-                None => is_dead_legacy_mount(entry, own, machine, tasks, has_task),
+                Some(id) => mount_point_id(node_mount) == Some(id),
+                None => is_dead_legacy_mount(entry, node_mount, machine, tasks, has_task),
             }
     };
     if !mounts.iter().any(is_dead) {
@@ -84,7 +84,7 @@ pub(super) fn find_dead<'a>(
 /// belonged to this node's predecessor.
 fn is_dead_legacy_mount(
     entry: &MountEntry,
-    own: &MountEntry,
+    node_mount: &MountEntry,
     machine: &[MountEntry],
     tasks: &BTreeSet<&str>,
     has_task: &dyn Fn() -> bool,
@@ -96,7 +96,7 @@ fn is_dead_legacy_mount(
             let mut leftovers =
                 machine.iter().filter(|mount| mount.minor == entry.minor).peekable();
             match leftovers.peek() {
-                Some(_) => leftovers.any(|mount| mount.mount_point == own.mount_point),
+                Some(_) => leftovers.any(|mount| mount.mount_point == node_mount.mount_point),
                 None => has_task(),
             }
         }

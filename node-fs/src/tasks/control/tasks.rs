@@ -485,8 +485,9 @@ impl TaskControl {
             if has_started {
                 tracing::warn!(task = %task.id, "no manager is in reach: the task gets the files that its service had");
                 // The registered task may know the id of its service by now.
-                let known = self.updater.tasks().get(&task.id).map(|known| Task::clone(known));
-                self.agent.claim_later(known.unwrap_or_else(|| task.clone()));
+                let registered =
+                    self.updater.tasks().get(&task.id).map(|registered| Task::clone(registered));
+                self.agent.claim_later(registered.unwrap_or_else(|| task.clone()));
                 return Ok(());
             }
         }

@@ -187,8 +187,9 @@ impl VolumeStore {
     pub(super) fn save(&mut self) {
         self.stored.format = FORMAT;
         // If both engines have a volume of this name, the first versions take Docker's.
-        let all = self.stored.engines.values().rev().flatten();
-        self.stored.volumes = all.map(|(name, service)| (name.clone(), service.clone())).collect();
+        let engine_volumes = self.stored.engines.values().rev().flatten();
+        self.stored.volumes =
+            engine_volumes.map(|(name, service)| (name.clone(), service.clone())).collect();
         let text = serde_json::to_vec_pretty(&self.stored).map_err(io::Error::from);
         let written = text.and_then(|text| replace_file(&self.path, &text));
         if let Err(error) = &written {

@@ -299,13 +299,13 @@ impl SecretHistory {
 
     /// Forgets exited processes without running descendants, and values that nobody holds. Returns
     /// whether there were any.
-    pub(super) fn prune(&mut self, family: &ProcessTree, census: &ProcessCensus) -> bool {
+    pub(super) fn prune(&mut self, process_tree: &ProcessTree, census: &ProcessCensus) -> bool {
         let before = self.memories.len() + self.circulating.0.len();
-        let holders = self.holders(family, census);
+        let holders = self.holders(process_tree, census);
         let held: BTreeSet<HeldValue> = holders.iter().map(|holder| holder.value).collect();
         self.circulating.0.retain(|period| held.contains(&period.value));
         self.memories.retain(|process, _| {
-            census.may_be_running(*process) || family.lineages.contains_key(process)
+            census.may_be_running(*process) || process_tree.lineages.contains_key(process)
         });
         for memory in self.memories.values_mut() {
             memory.own.0.retain(|period| held.contains(&period.value));
@@ -319,14 +319,18 @@ impl SecretHistory {
         before != self.memories.len() + self.circulating.0.len()
     }
 
-    pub(super) fn holders(&self, family: &ProcessTree, census: &ProcessCensus) -> Vec<Holder> {
+    pub(super) fn holders(
+        &self,
+        process_tree: &ProcessTree,
+        census: &ProcessCensus,
+    ) -> Vec<Holder> {
         let tracked = self.processes().filter(|process| census.may_be_running(*process));
         let living: BTreeSet<ProcessId> = census.living.keys().copied().chain(tracked).collect();
         let mut holders = Vec::new();
         for process in living {
             // The first path found to a value is the most direct one.
             let mut found = BTreeMap::new();
-            self.visit_held_values(process, family, census, |holder| {
+            self.visit_held_values(process, process_tree, census, |holder| {
                 let first = found.entry(holder.value).or_insert(holder);
                 if holder.kind == HoldKind::Variable {
                     *first = holder;
@@ -341,11 +345,11 @@ impl SecretHistory {
     fn visit_held_values(
         &self,
         process: ProcessId,
-        family: &ProcessTree,
+        process_tree: &ProcessTree,
         census: &ProcessCensus,
         mut found: impl FnMut(Holder),
     ) {
-        let parent = family.lineage(process, census).parent;
+        let parent = process_tree.lineage(process, census).parent;
         let has_parent = parent.is_some_and(|parent| census.may_be_running(parent));
         let inherited = if has_parent { HoldKind::Fork } else { HoldKind::Orphan };
         // `None` once a later read has replaced everything except environment variables.
@@ -355,7 +359,7 @@ impl SecretHistory {
         let mut current = process;
 
         // The loop is bounded because PIDs reused within one tick could form a cycle.
-        for _ in 0..=family.lineages.len() + census.living.len() {
+        for _ in 0..=process_tree.lineages.len() + census.living.len() {
             if let Some(memory) = self.memories.get(&current) {
                 memory.own.holders(process, kind, when, census).for_each(&mut found);
                 if includes_child_reads {
@@ -374,13 +378,13 @@ impl SecretHistory {
             }
 
             if let Some(kind) = kind
-                && let Some(until) = family.unrecorded_until
+                && let Some(until) = process_tree.unrecorded_until
                 && until.is_after_start_of(current) != Some(false)
             {
                 found(unrecorded_holder(process, kind));
             }
 
-            let lineage = family.lineage(current, census);
+            let lineage = process_tree.lineage(current, census);
             when = QueryTime::Fork(current);
             if kind.is_some() {
                 kind = Some(inherited);
@@ -388,7 +392,7 @@ impl SecretHistory {
             if lineage.may_be_orphan {
                 self.circulating.holders(process, kind, when, census).for_each(&mut found);
                 if let Some(kind) = kind
-                    && family.unrecorded_until.is_some()
+                    && process_tree.unrecorded_until.is_some()
                 {
                     found(unrecorded_holder(process, kind));
                 }

@@ -85,7 +85,7 @@ impl FakeTask {
         };
         let living = self.parents.iter().map(|(pid, parent)| (id(*pid), lineage(*parent)));
         let census = ProcessCensus { began: 8, living: living.collect() };
-        self.readers.apply(&ReadersChange::Counted(TASK, Some(SECRET), census.clone()));
+        self.readers.apply(&ReadersChange::CensusTaken(TASK, Some(SECRET), census.clone()));
         let holders = self.readers.holders(TASK, SECRET, &census).into_iter();
         holders
             .filter(|holder| holder.value == value)
@@ -215,7 +215,7 @@ fn what_happens_during_a_census_is_not_forgotten() {
     let census = ProcessCensus { began: 7, living: [(id(MAIN), Lineage::UNKNOWN)].into() };
     let child = task.fork(MAIN);
     task.read(MAIN, 2);
-    task.readers.apply(&ReadersChange::Counted(TASK, None, census));
+    task.readers.apply(&ReadersChange::CensusTaken(TASK, None, census));
     assert_eq!(task.old_holders(), [(child, HoldKind::Fork)]);
 }
 
