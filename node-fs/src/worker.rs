@@ -96,7 +96,7 @@ pub enum WorkerError {
     System { doing: &'static str, source: std::io::Error },
 }
 
-fn failed(doing: &'static str) -> impl FnOnce(std::io::Error) -> WorkerError {
+fn system_error(doing: &'static str) -> impl FnOnce(std::io::Error) -> WorkerError {
     move |source| WorkerError::System { doing, source }
 }
 
@@ -194,8 +194,8 @@ fn serve(config_fd: RawFd, mounter: MounterCommand) -> Result<(), WorkerError> {
     let session = handover::adopt(secrets, inherited.device, &inherited.init, service_threads())?;
     view.published
         .connect(session.notifier(), mounter.clone())
-        .map_err(failed("start the sweeper"))?;
-    view.updater.start().map_err(failed("start the view updater"))?;
+        .map_err(system_error("start the sweeper"))?;
+    view.updater.start().map_err(system_error("start the view updater"))?;
 
     // Set up the components that talk to the managers.
     let (health_monitor, health) =
@@ -258,7 +258,7 @@ fn serve(config_fd: RawFd, mounter: MounterCommand) -> Result<(), WorkerError> {
         AsyncComponents { agent, renewal, tasks, reloader, info, sockets, config, cleanup };
     runtime
         .block_on(async { components.start() })
-        .map_err(failed("start the thread for reloads"))?;
+        .map_err(system_error("start the thread for reloads"))?;
 
     // Serve the filesystem.
     report_ready(inherited.reporter, meter, waiting)?;
@@ -273,7 +273,7 @@ fn start_health_monitor(
 ) -> Result<(), WorkerError> {
     health_monitor
         .start(Arc::new(move |task| agent.set_restarting(&task.service, Some(task.clone()))))
-        .map_err(failed("start the thread for health reports"))
+        .map_err(system_error("start the thread for health reports"))
 }
 
 /// Also starts the metrics server, so that it can report "starting" while the node joins.
@@ -285,7 +285,7 @@ fn start_runtime(
         .thread_name("agent")
         .enable_all()
         .build()
-        .map_err(failed("start the runtime"))?;
+        .map_err(system_error("start the runtime"))?;
     let metrics = {
         let _entered = runtime.enter();
         MetricsServer::start(config.metrics.clone())
@@ -314,8 +314,10 @@ fn report_ready(
     waiting: Arc<WaitingRequests>,
 ) -> Result<(), WorkerError> {
     let reporter = Arc::new(reporter);
-    reporter.ready().map_err(failed("report to the supervisor"))?;
-    reporter.start_heartbeat(meter, move || waiting.count()).map_err(failed("start the heartbeat"))
+    reporter.ready().map_err(system_error("report to the supervisor"))?;
+    reporter
+        .start_heartbeat(meter, move || waiting.count())
+        .map_err(system_error("start the heartbeat"))
 }
 
 /// The number of threads that answer the kernel. A few readers are served fastest by one thread.

@@ -247,7 +247,7 @@ async fn pinned_root(addr: &str, token: &JoinToken) -> Result<Vec<u8>, JoinError
     let root = CaClient::new(channel)
         .get_root_ca(v1::GetRootCaRequest {})
         .await
-        .map_err(|status| failed(addr, &status))?
+        .map_err(|status| status_error(addr, &status))?
         .into_inner()
         .certificate;
     if token.pins(&root) {
@@ -275,11 +275,11 @@ fn refused(addr: &str, status: &tonic::Status) -> JoinError {
         | Code::NotFound => {
             JoinError::Refused { addr: addr.to_owned(), reason: status.message().to_owned() }
         }
-        _ => failed(addr, status),
+        _ => status_error(addr, status),
     }
 }
 
-fn failed(addr: &str, status: &tonic::Status) -> JoinError {
+fn status_error(addr: &str, status: &tonic::Status) -> JoinError {
     let reason = format!("{}: {}", status.code(), status.message());
     JoinError::Failed { addr: addr.to_owned(), reason }
 }

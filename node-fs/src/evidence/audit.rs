@@ -211,7 +211,7 @@ impl Audit {
     /// Opens the log in the data directory, and starts the thread that writes the log.
     pub fn start(data_dir: &Path, node: AuditedNode) -> Result<Self, AuditError> {
         let dir = data_dir.join("audit");
-        let log = AuditLog::open(&dir, &node).map_err(failed(&dir))?;
+        let log = AuditLog::open(&dir, &node).map_err(io_error(&dir))?;
         Self::write_to(dir, node, Some(log))
     }
 
@@ -234,12 +234,12 @@ impl Audit {
         let (report, head) = watch::channel(ChainHead::default());
         let counts = Arc::new(OpenCounts::default());
         let reads = Arc::new(DailyReads::open(dir.parent().unwrap_or(&dir)));
-        let failed = failed(&dir);
+        let io_error = io_error(&dir);
         let writer = Writer { dir, node, log, counts: counts.clone(), logged_drops: 0, report };
         std::thread::Builder::new()
             .name("audit".to_owned())
             .spawn(move || writer.run(&commands))
-            .map_err(failed)?;
+            .map_err(io_error)?;
         Ok(Self { queue, counts, head, reads })
     }
 
@@ -283,7 +283,7 @@ impl Audit {
     }
 }
 
-fn failed(dir: &Path) -> impl FnOnce(io::Error) -> AuditError + use<> {
+fn io_error(dir: &Path) -> impl FnOnce(io::Error) -> AuditError + use<> {
     let path = dir.to_owned();
     move |source| AuditError { path, source }
 }

@@ -59,12 +59,12 @@ fn parent(path: &Path) -> std::path::Display<'_> {
     path.parent().unwrap_or(path).display()
 }
 
-fn failed(doing: impl Into<String>) -> impl FnOnce(rustix::io::Errno) -> MountError {
+fn system_error(doing: impl Into<String>) -> impl FnOnce(rustix::io::Errno) -> MountError {
     let doing = doing.into();
     move |source| MountError::System { doing, source: source.into() }
 }
 
-fn failed_io(doing: impl Into<String>) -> impl FnOnce(io::Error) -> MountError {
+fn io_error(doing: impl Into<String>) -> impl FnOnce(io::Error) -> MountError {
     let doing = doing.into();
     move |source| MountError::System { doing, source }
 }
@@ -87,7 +87,8 @@ impl MountPoint {
         let path = resolve(wanted)?;
         let lock = lock(&path)?;
         detach_stale(&path)?;
-        let files = rustix::fs::Dir::read_from(&lock).map_err(failed(describe("list", &path)))?;
+        let files =
+            rustix::fs::Dir::read_from(&lock).map_err(system_error(describe("list", &path)))?;
         let has_files = files.into_iter().any(|entry| {
             entry.is_ok_and(|entry| !matches!(entry.file_name().to_bytes(), b"." | b".."))
         });
@@ -111,7 +112,7 @@ impl MountPoint {
     /// this id lets a node recognise the mounts of earlier nodes wherever they are.
     fn id(&self) -> Result<String, MountError> {
         let directory =
-            rustix::fs::fstat(&self.lock).map_err(failed(describe("stat", &self.path)))?;
+            rustix::fs::fstat(&self.lock).map_err(system_error(describe("stat", &self.path)))?;
         Ok(format!("{:x}.{:x}", directory.st_dev, directory.st_ino))
     }
 }
@@ -143,17 +144,18 @@ fn lock(path: &Path) -> Result<OwnedFd, MountError> {
     // In a copy of the parent's mount, nothing is mounted. So this never touches an old mount.
     let flags = OpenTreeFlags::OPEN_TREE_CLONE | OpenTreeFlags::OPEN_TREE_CLOEXEC;
     let parent = rustix::mount::open_tree(rustix::fs::CWD, parent, flags)
-        .map_err(failed(describe("open", parent)))?;
+        .map_err(system_error(describe("open", parent)))?;
     let flags = OFlags::DIRECTORY | OFlags::NOFOLLOW | OFlags::CLOEXEC;
     let open = || rustix::fs::openat(&parent, name, flags, Mode::empty());
     let directory = match open() {
         Err(Errno::NOENT) => {
             let mode = Mode::from_raw_mode(0o755);
-            rustix::fs::mkdirat(&parent, name, mode).map_err(failed(describe("create", path)))?;
-            let directory = open().map_err(failed(describe("open", path)))?;
+            rustix::fs::mkdirat(&parent, name, mode)
+                .map_err(system_error(describe("create", path)))?;
+            let directory = open().map_err(system_error(describe("open", path)))?;
             // Processes of every user have to enter the directory. So set its mode independently of
             // the umask.
-            rustix::fs::fchmod(&directory, mode).map_err(failed(describe("create", path)))?;
+            rustix::fs::fchmod(&directory, mode).map_err(system_error(describe("create", path)))?;
             directory
         }
         Err(Errno::NOTDIR | Errno::LOOP) => {
@@ -161,12 +163,12 @@ fn lock(path: &Path) -> Result<OwnedFd, MountError> {
             let what = if link { "a symbolic link" } else { "a file" };
             return Err(MountError::NotADirectory { path: path.to_owned(), what });
         }
-        directory => directory.map_err(failed(describe("open", path)))?,
+        directory => directory.map_err(system_error(describe("open", path)))?,
     };
 
     match rustix::fs::flock(&directory, FlockOperation::NonBlockingLockExclusive) {
         Err(Errno::WOULDBLOCK) => Err(MountError::Served { path: path.to_owned() }),
-        locked => locked.map(|()| directory).map_err(failed(describe("lock", path))),
+        locked => locked.map(|()| directory).map_err(system_error(describe("lock", path))),
     }
 }
 
@@ -186,17 +188,17 @@ impl Superblock {
             .read(true)
             .write(true)
             .open("/dev/fuse")
-            .map_err(failed_io("open /dev/fuse"))?
+            .map_err(io_error("open /dev/fuse"))?
             .into();
         let context = rustix::mount::fsopen("fuse", FsOpenFlags::FSOPEN_CLOEXEC)
-            .map_err(failed("open a FUSE filesystem context"))?;
+            .map_err(system_error("open a FUSE filesystem context"))?;
         configure(&context, &device, &at.id()?)?;
         let attributes = MountAttrFlags::MOUNT_ATTR_RDONLY
             | MountAttrFlags::MOUNT_ATTR_NOSUID
             | MountAttrFlags::MOUNT_ATTR_NODEV
             | MountAttrFlags::MOUNT_ATTR_NOEXEC;
         let mount = rustix::mount::fsmount(&context, FsMountFlags::FSMOUNT_CLOEXEC, attributes)
-            .map_err(failed("make the FUSE mount"))?;
+            .map_err(system_error("make the FUSE mount"))?;
         let init = read_init(&device)?;
         Ok(Self { device, mount, init })
     }
@@ -220,15 +222,15 @@ impl Superblock {
     /// Attaches the filesystem read-only at a mount point, on top of what is mounted there.
     pub fn attach(self, at: &MountPoint) -> Result<AttachedMount, MountError> {
         let path = at.path.clone();
-        let top = open_top(&path).map_err(failed(describe("open", &path)))?;
+        let top = open_top(&path).map_err(system_error(describe("open", &path)))?;
         let flags =
             MoveMountFlags::MOVE_MOUNT_F_EMPTY_PATH | MoveMountFlags::MOVE_MOUNT_T_EMPTY_PATH;
         rustix::mount::move_mount(&self.mount, "", &top, "", flags)
-            .map_err(failed(describe("mount on", &path)))?;
+            .map_err(system_error(describe("mount on", &path)))?;
         let id = mountinfo::mount_id_of(&self.mount)
-            .map_err(failed_io("read the number of the mount"))?;
+            .map_err(io_error("read the number of the mount"))?;
         let connection = mountinfo::read()
-            .map_err(failed_io("read /proc/self/mountinfo"))?
+            .map_err(io_error("read /proc/self/mountinfo"))?
             .iter()
             .find(|entry| entry.id == id)
             .map(|entry| entry.minor);
@@ -257,7 +259,7 @@ impl AttachedMount {
     /// The mount that another process has left. `device` is its connection to the kernel, with the
     /// number `connection`. `None` if no process can see this mount any more.
     pub(crate) fn inherit(device: OwnedFd, connection: u32) -> Result<Option<Self>, MountError> {
-        let entries = mountinfo::read().map_err(failed_io("read /proc/self/mountinfo"))?;
+        let entries = mountinfo::read().map_err(io_error("read /proc/self/mountinfo"))?;
         let ours = |entry: &&MountEntry| {
             entry.fs_type == FS_TYPE
                 && entry.minor == connection
@@ -266,14 +268,14 @@ impl AttachedMount {
         };
         let Some(entry) = entries.iter().find(ours) else { return Ok(None) };
         let path = entry.mount_point.clone();
-        let mount = open_top(&path).map_err(failed(describe("open", &path)))?;
+        let mount = open_top(&path).map_err(system_error(describe("open", &path)))?;
         Ok(Some(Self { _device: device, mount, path, connection: Some(connection) }))
     }
 
     /// Checks that the machine's first process sees the mount.
     pub(crate) fn check_visible(&self) -> Result<(), MountError> {
         let table = std::fs::read("/proc/1/mountinfo")
-            .map_err(failed_io("read the mounts of the machine's first process"))?;
+            .map_err(io_error("read the mounts of the machine's first process"))?;
         let ours =
             |entry: &MountEntry| entry.fs_type == FS_TYPE && Some(entry.minor) == self.connection;
         if mountinfo::parse(&table).iter().any(ours) {
@@ -302,12 +304,12 @@ impl AttachedMount {
     /// mounted on top of it. Processes that already use the mount can continue until they leave.
     pub fn detach(&self) -> Result<(), MountError> {
         let id = mountinfo::mount_id_of(&self.mount)
-            .map_err(failed_io("read the number of the mount"))?;
+            .map_err(io_error("read the number of the mount"))?;
         // Use the descriptor of the mount, not its path. In this way, only this mount and the
         // mounts on top of it can be detached. Each call detaches the top mount.
         let link = format!("/proc/self/fd/{}", self.mount.as_raw_fd());
         for _ in 0..MAX_STALE {
-            let entries = mountinfo::read().map_err(failed_io("read /proc/self/mountinfo"))?;
+            let entries = mountinfo::read().map_err(io_error("read /proc/self/mountinfo"))?;
             if entries.iter().all(|entry| entry.id != id) {
                 break;
             }
@@ -315,7 +317,7 @@ impl AttachedMount {
                 // EINVAL means that the mount is already detached.
                 Ok(()) | Err(rustix::io::Errno::INVAL) => {}
                 Err(error) => {
-                    return Err(failed(format!("unmount {}", self.path.display()))(error));
+                    return Err(system_error(format!("unmount {}", self.path.display()))(error));
                 }
             }
         }
@@ -374,25 +376,25 @@ fn configure(context: &OwnedFd, device: &OwnedFd, id: &str) -> Result<(), MountE
     ];
     for (key, value) in settings {
         rustix::mount::fsconfig_set_string(context, key, value)
-            .map_err(failed(format!("set the mount option {key}={value}")))?;
+            .map_err(system_error(format!("set the mount option {key}={value}")))?;
     }
     for key in ["allow_other", "default_permissions"] {
         rustix::mount::fsconfig_set_flag(context, key)
-            .map_err(failed(format!("set the mount option {key}")))?;
+            .map_err(system_error(format!("set the mount option {key}")))?;
     }
-    rustix::mount::fsconfig_create(context).map_err(failed("make the FUSE superblock"))
+    rustix::mount::fsconfig_create(context).map_err(system_error("make the FUSE superblock"))
 }
 
 fn read_init(device: &OwnedFd) -> Result<Vec<u8>, MountError> {
     let timeout = Timespec { tv_sec: INIT_TIMEOUT.as_secs() as i64, tv_nsec: 0 };
     let mut ready = [PollFd::new(device, PollFlags::IN)];
-    rustix::event::poll(&mut ready, Some(&timeout)).map_err(failed("wait for FUSE_INIT"))?;
+    rustix::event::poll(&mut ready, Some(&timeout)).map_err(system_error("wait for FUSE_INIT"))?;
     if !ready.iter().any(|fd| fd.revents().contains(PollFlags::IN)) {
         return Err(MountError::NoInit);
     }
     // The kernel does not write into a buffer of less than 8 KiB (FUSE_MIN_READ_BUFFER).
     let mut buffer = vec![0_u8; 64 * 1024];
-    let read = rustix::io::read(device, &mut buffer).map_err(failed("read FUSE_INIT"))?;
+    let read = rustix::io::read(device, &mut buffer).map_err(system_error("read FUSE_INIT"))?;
     buffer.truncate(read);
     Ok(buffer)
 }
@@ -402,7 +404,7 @@ fn read_init(device: &OwnedFd) -> Result<Vec<u8>, MountError> {
 /// and the lookup could hang.
 pub(crate) fn resolve(wanted: &Path) -> Result<PathBuf, MountError> {
     let doing = || format!("resolve {}", wanted.display());
-    let absolute = std::path::absolute(wanted).map_err(failed_io(doing()))?;
+    let absolute = std::path::absolute(wanted).map_err(io_error(doing()))?;
     let (Some(parent), Some(name)) = (absolute.parent(), last_name(&absolute)) else {
         return Err(MountError::NotADirectory { path: absolute, what: "a path without a name" });
     };
@@ -412,9 +414,9 @@ pub(crate) fn resolve(wanted: &Path) -> Result<PathBuf, MountError> {
             .recursive(true)
             .mode(0o755)
             .create(parent)
-            .map_err(failed_io(format!("create {}", parent.display())))?;
+            .map_err(io_error(format!("create {}", parent.display())))?;
     }
-    let parent = parent.canonicalize().map_err(failed_io(doing()))?;
+    let parent = parent.canonicalize().map_err(io_error(doing()))?;
     refuse_inside(&parent, wanted)?;
     Ok(parent.join(name))
 }
@@ -427,7 +429,7 @@ fn last_name(path: &Path) -> Option<&OsStr> {
 }
 
 fn refuse_inside(directory: &Path, wanted: &Path) -> Result<(), MountError> {
-    let entries = mountinfo::read().map_err(failed_io("read /proc/self/mountinfo"))?;
+    let entries = mountinfo::read().map_err(io_error("read /proc/self/mountinfo"))?;
     let outer = entries
         .into_iter()
         .find(|entry| entry.fs_type == FS_TYPE && directory.starts_with(&entry.mount_point));
@@ -512,7 +514,7 @@ pub(crate) fn has_stale_mounts(mount: &OwnedFd, path: &Path) -> io::Result<bool>
 /// absolute and without symbolic links. It is an error if the node still runs, or if something else
 /// is mounted there.
 pub fn remove_stale(path: &Path) -> Result<StaleMounts, MountError> {
-    let entries = mountinfo::read().map_err(failed_io("read /proc/self/mountinfo"))?;
+    let entries = mountinfo::read().map_err(io_error("read /proc/self/mountinfo"))?;
     if mountinfo::top_mount_at(&entries, path).is_none() {
         return Ok(StaleMounts::Removed);
     }
@@ -523,7 +525,7 @@ pub fn remove_stale(path: &Path) -> Result<StaleMounts, MountError> {
 /// As [`remove_stale`], for the holder of the lock.
 fn detach_stale(path: &Path) -> Result<StaleMounts, MountError> {
     for _ in 0..MAX_STALE {
-        let entries = mountinfo::read().map_err(failed_io("read /proc/self/mountinfo"))?;
+        let entries = mountinfo::read().map_err(io_error("read /proc/self/mountinfo"))?;
         let Some(top) = mountinfo::top_mount_at(&entries, path) else {
             return Ok(StaleMounts::Removed);
         };
@@ -531,11 +533,11 @@ fn detach_stale(path: &Path) -> Result<StaleMounts, MountError> {
             let fs_type = top.fs_type.clone();
             return Err(MountError::Occupied { path: path.to_owned(), fs_type });
         }
-        if is_bound(top.minor, path).map_err(failed_io("read the mounts of other processes"))? {
+        if is_bound(top.minor, path).map_err(io_error("read the mounts of other processes"))? {
             return Ok(StaleMounts::Bound);
         }
         rustix::mount::unmount(path, UnmountFlags::DETACH | UnmountFlags::NOFOLLOW)
-            .map_err(failed(describe("remove the stale mount on", path)))?;
+            .map_err(system_error(describe("remove the stale mount on", path)))?;
     }
     Err(MountError::Occupied { path: path.to_owned(), fs_type: FS_TYPE.to_owned() })
 }

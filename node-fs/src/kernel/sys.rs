@@ -267,7 +267,7 @@ pub fn unblock_signals() -> io::Result<()> {
     match unsafe { libc::pthread_sigmask(libc::SIG_SETMASK, &raw const set, std::ptr::null_mut()) }
     {
         0 => Ok(()),
-        failed => Err(io::Error::from_raw_os_error(failed)),
+        errno => Err(io::Error::from_raw_os_error(errno)),
     }
 }
 

@@ -232,7 +232,7 @@ fn cgroup_exists(root: &CgroupRoot, task: &Task) -> bool {
 
 /// The id of this boot.
 pub fn boot_id() -> Result<String, RegistryError> {
-    processes::boot_id().map_err(failed("read", Path::new(processes::BOOT_ID_FILE)))
+    processes::boot_id().map_err(io_error("read", Path::new(processes::BOOT_ID_FILE)))
 }
 
 impl TaskRegistry {
@@ -466,8 +466,8 @@ fn files(dir: &Path) -> Result<Vec<PathBuf>, RegistryError> {
     match std::fs::read_dir(&dir) {
         Err(error) if error.kind() == io::ErrorKind::NotFound => {}
         entries => {
-            for entry in entries.map_err(failed("list", &dir))? {
-                let path = entry.map_err(failed("list", &dir))?.path();
+            for entry in entries.map_err(io_error("list", &dir))? {
+                let path = entry.map_err(io_error("list", &dir))?.path();
                 // A crash may have left a file that was not complete.
                 if path.extension().is_some_and(|kind| kind == "json") {
                     files.push(path);
@@ -480,7 +480,7 @@ fn files(dir: &Path) -> Result<Vec<PathBuf>, RegistryError> {
 
 /// Reads a file. `None` if it is damaged or not complete.
 fn load(path: &Path) -> Result<Option<TaskFile>, RegistryError> {
-    let text = std::fs::read(path).map_err(failed("read", path))?;
+    let text = std::fs::read(path).map_err(io_error("read", path))?;
     // A file of a newer version may not even have the same fields, so look at the format first.
     if let Ok(FormatOnly { format: found }) = serde_json::from_slice(&text)
         && found > FORMAT
@@ -524,7 +524,7 @@ pub fn regenerate_task_ids(dir: &Path) -> Result<(), RegistryError> {
             }
             let mut entropy = [0; 16];
             getrandom::fill(&mut entropy)
-                .map_err(|error| failed("renumber", &path)(error.into()))?;
+                .map_err(|error| io_error("renumber", &path)(error.into()))?;
             task.id = new_ids.entry(task.id).or_insert(TaskId::from_entropy(entropy)).to_string();
             let new = dir.join(DIR).join(format!("{}.json", task.id));
             let tasks = vec![task];
@@ -538,10 +538,10 @@ pub fn regenerate_task_ids(dir: &Path) -> Result<(), RegistryError> {
 
 /// Writes a file, and its directory if that is missing.
 fn write(path: &Path, mut stored: TaskFile) -> Result<(), RegistryError> {
-    let encode_failed = |error: serde_json::Error| failed("write", path)(error.into());
+    let encode_failed = |error: serde_json::Error| io_error("write", path)(error.into());
     stored.sha256 = Some(stored.digest().map_err(encode_failed)?);
     let text = serde_json::to_vec_pretty(&stored).map_err(encode_failed)?;
-    create_parent(path).and_then(|()| replace_file(path, &text)).map_err(failed("write", path))
+    create_parent(path).and_then(|()| replace_file(path, &text)).map_err(io_error("write", path))
 }
 
 fn create_parent(path: &Path) -> io::Result<()> {
@@ -553,7 +553,7 @@ fn create_parent(path: &Path) -> io::Result<()> {
 }
 
 fn remove(path: &Path) -> Result<(), RegistryError> {
-    std::fs::remove_file(path).and_then(|()| sync_dir_of(path)).map_err(failed("remove", path))
+    std::fs::remove_file(path).and_then(|()| sync_dir_of(path)).map_err(io_error("remove", path))
 }
 
 /// Makes the creation or removal of `path` durable.
@@ -594,7 +594,7 @@ pub fn find<'a>(tasks: &'a LiveTasks, prefix: &str) -> Result<&'a Arc<Task>, Reg
     }
 }
 
-fn failed(doing: &'static str, path: &Path) -> impl FnOnce(io::Error) -> RegistryError {
+fn io_error(doing: &'static str, path: &Path) -> impl FnOnce(io::Error) -> RegistryError {
     let path = path.to_owned();
     move |source| RegistryError::File { doing, path, source }
 }

@@ -55,7 +55,7 @@ pub enum StateError {
     Invalid { reason: String },
 }
 
-fn failed(doing: &'static str) -> impl Fn(io::Error) -> StateError {
+fn io_error(doing: &'static str) -> impl Fn(io::Error) -> StateError {
     move |source| StateError::Memory { doing, source }
 }
 
@@ -186,8 +186,8 @@ impl StateMemory {
             Err(error) => (0, Vec::new(), Err(error)),
         };
         let in_use = [HEADER].into_iter().chain(extents).enumerate();
-        let duplicate = file.try_clone().map_err(failed("open"))?;
-        let (memory, held) = ValueMemory::open(duplicate, in_use).map_err(failed("open"))?;
+        let duplicate = file.try_clone().map_err(io_error("open"))?;
+        let (memory, held) = ValueMemory::open(duplicate, in_use).map_err(io_error("open"))?;
         let current = held.into_values().collect();
         Ok((
             Self {
@@ -231,7 +231,7 @@ impl StateMemory {
         }
         // Clear what is not needed any more: the previous state, or the unfinished new state after
         // an error.
-        let cleared = self.memory.reclaim(self.memory.take_dropped()).map_err(failed("clear"));
+        let cleared = self.memory.reclaim(self.memory.take_dropped()).map_err(io_error("clear"));
         saved.and(cleared)
     }
 
@@ -269,14 +269,14 @@ impl StateMemory {
         }
         let number = self.number + 1;
         let seal = self.seal.seal(&record_aad(number), &mut record)?;
-        let record = self.memory.store(&[&record]).map_err(failed("write"))?;
+        let record = self.memory.store(&[&record]).map_err(io_error("write"))?;
         Ok(WrittenState { header: Header { number, record: record.extent(), seal }, record })
     }
 
     /// Seals and writes a chunk.
     fn write_chunk(&self, mut bytes: Vec<u8>) -> Result<Chunk, StateError> {
         let seal = self.seal.seal(&chunk_aad(), &mut bytes)?;
-        let held = self.memory.store(&[&bytes]).map_err(failed("write"))?;
+        let held = self.memory.store(&[&bytes]).map_err(io_error("write"))?;
         let parts = vec![record::sealed_chunk(held.extent(), &seal)];
         let entry = v1::NodeState { parts, ..v1::NodeState::default() }.encode_to_vec();
         Ok(Chunk { _held: held, since: self.number + 1, entry })
@@ -297,7 +297,7 @@ impl StateMemory {
     /// be torn.
     fn commit(&mut self, written: WrittenState) -> Result<(), StateError> {
         let WrittenState { header, record } = written;
-        self.file.write_all_at(&header.encode(), HEADER.offset).map_err(failed("write"))?;
+        self.file.write_all_at(&header.encode(), HEADER.offset).map_err(io_error("write"))?;
         self.number = header.number;
         let head = self.current.first().cloned();
         self.current = head.into_iter().chain([record]).collect();
@@ -316,12 +316,12 @@ fn load(
     file: &File,
     seal: &StateSeal,
 ) -> Result<Option<(u64, Vec<Extent>, SavedState)>, StateError> {
-    let length = file.metadata().map_err(failed("look at"))?.len();
+    let length = file.metadata().map_err(io_error("look at"))?.len();
     if length < HEADER.length {
         return Ok(None);
     }
     let mut bytes = [0; HEADER_LEN];
-    file.read_exact_at(&mut bytes, HEADER.offset).map_err(failed("read"))?;
+    file.read_exact_at(&mut bytes, HEADER.offset).map_err(io_error("read"))?;
     let Some(header) = Header::decode(&bytes)? else { return Ok(None) };
     let open = |extent: Extent, aad: &Aad, sealed: &RecordSeal| {
         if extent.offset.checked_add(extent.length).is_none_or(|end| end > length) {
@@ -329,7 +329,7 @@ fn load(
         }
         let too_long = |_| StateError::Invalid { reason: "a part is too long".to_owned() };
         let mut bytes = vec![0; usize::try_from(extent.length).map_err(too_long)?];
-        file.read_exact_at(&mut bytes, extent.offset).map_err(failed("read"))?;
+        file.read_exact_at(&mut bytes, extent.offset).map_err(io_error("read"))?;
         seal.open(sealed, aad, &mut bytes)?;
         Ok(bytes)
     };

@@ -84,7 +84,7 @@ pub enum SupervisorError {
     System { doing: &'static str, source: io::Error },
 }
 
-fn failed(doing: &'static str) -> impl FnOnce(io::Error) -> SupervisorError {
+fn system_error(doing: &'static str) -> impl FnOnce(io::Error) -> SupervisorError {
     move |source| SupervisorError::System { doing, source }
 }
 
@@ -115,7 +115,7 @@ pub struct SupervisorConfig {
 pub fn run(config: SupervisorConfig) -> Result<(), SupervisorError> {
     // Block the signals first. Otherwise, one could kill this process and leave a mount behind.
     let signals = sys::signal_fd(&[libc::SIGTERM, libc::SIGINT, libc::SIGHUP, HAND_OVER.as_raw()])
-        .map_err(failed("block signals"))?;
+        .map_err(system_error("block signals"))?;
     harden()?;
 
     let started = Instant::now();
@@ -123,14 +123,14 @@ pub fn run(config: SupervisorConfig) -> Result<(), SupervisorError> {
     let keeper = inherited.take(KEEPER);
     if keeper.is_some() {
         rustix::process::set_parent_process_death_signal(Some(Signal::KILL))
-            .map_err(|error| failed("follow the keeper")(error.into()))?;
+            .map_err(|error| system_error("follow the keeper")(error.into()))?;
     }
     let fd_store = StoredFdNames::new(inherited.names());
-    let start = StartCommand::current().map_err(failed("find the working directory"))?;
+    let start = StartCommand::current().map_err(system_error("find the working directory"))?;
 
     let mount_point = mount::resolve(&config.mount_point)?;
-    let socket =
-        std::path::absolute(&config.control_socket).map_err(failed("resolve --control-socket"))?;
+    let socket = std::path::absolute(&config.control_socket)
+        .map_err(system_error("resolve --control-socket"))?;
     let (mount_point, connection) = match FuseConnection::inherit(&mut inherited, &mount_point)? {
         Some(inherited) => inherited,
         None => {
@@ -143,10 +143,10 @@ pub fn run(config: SupervisorConfig) -> Result<(), SupervisorError> {
         InheritedFds::open(&mut inherited, &socket, config.volume_plugin.as_deref())?;
     drop(inherited);
     // A filesystem cannot be unmounted while a process has its working directory there.
-    std::env::set_current_dir("/").map_err(failed("leave the working directory"))?;
+    std::env::set_current_dir("/").map_err(system_error("leave the working directory"))?;
 
     let mut supervisor = Supervisor {
-        control: FuseControl::open().map_err(failed("open the FUSE control filesystem"))?,
+        control: FuseControl::open().map_err(system_error("open the FUSE control filesystem"))?,
         connection,
         mount_point,
         inherited_fds,
@@ -172,7 +172,7 @@ fn harden() -> Result<(), SupervisorError> {
     harden::set_non_dumpable()
         .map_err(io::Error::other)
         .and_then(|()| harden::disable_core_dumps().map_err(io::Error::other))
-        .map_err(failed("harden this process"))
+        .map_err(system_error("harden this process"))
 }
 
 struct Supervisor {
@@ -205,7 +205,7 @@ impl Supervisor {
         loop {
             self.wait()?;
             while let Some(signal) =
-                sys::read_signal(&self.signals).map_err(failed("read signals"))?
+                sys::read_signal(&self.signals).map_err(system_error("read signals"))?
             {
                 if signal != libc::SIGHUP {
                     self.is_handing_over = signal == HAND_OVER.as_raw() && self.keeper.is_some();
@@ -239,7 +239,7 @@ impl Supervisor {
         };
         match rustix::event::poll(&mut fds, Some(&timeout)) {
             Ok(_) | Err(rustix::io::Errno::INTR) => Ok(()),
-            Err(error) => Err(failed("wait for events")(error.into())),
+            Err(error) => Err(system_error("wait for events")(error.into())),
         }
     }
 
@@ -293,7 +293,8 @@ impl Supervisor {
             if let Some(keeper) = &self.keeper {
                 let mut fds = self.named_fds();
                 fds.retain(|(name, _)| name != KEEPER);
-                fd_passing::send(keeper, &fds).map_err(failed("give the mount to the keeper"))?;
+                fd_passing::send(keeper, &fds)
+                    .map_err(system_error("give the mount to the keeper"))?;
             }
         }
         if !self.has_served {

@@ -6,7 +6,7 @@ use std::path::Path;
 use std::time::Duration;
 
 use super::shutdown::SOCKET_DRAIN_TIMEOUT;
-use super::{StartKind, WorkerError, failed};
+use super::{StartKind, WorkerError, system_error};
 use crate::cluster::join::{IdentityStore, JoinError, Membership, StoreError};
 use crate::config::NodeConfig;
 use crate::memory::registry;
@@ -33,7 +33,7 @@ pub(super) async fn load_or_join(
         .iter()
         .map(UnixListener::try_clone)
         .collect::<Result<_, _>>()
-        .map_err(failed("copy the sockets for container engines"))?;
+        .map_err(system_error("copy the sockets for container engines"))?;
     let mut engines = Servers::default();
     socket::refuse(&mut engines, copies, "the node has not joined a cluster yet");
     let membership = join(config, store, reporter).await;
@@ -67,7 +67,7 @@ pub(super) fn lock(data_dir: &Path) -> Result<std::fs::File, WorkerError> {
         .open(&path)
         // The disk may be read-only. A file that is open for reading can be locked too.
         .or_else(|error| std::fs::File::open(&path).map_err(|_| error))
-        .map_err(failed("open the lock file of the data folder"))?;
+        .map_err(system_error("open the lock file of the data folder"))?;
     match rustix::fs::flock(&file, rustix::fs::FlockOperation::NonBlockingLockExclusive) {
         Ok(()) => Ok(file),
         Err(_) => Err(WorkerError::InUse { path: data_dir.to_owned() }),

@@ -9,7 +9,7 @@ use keyhole_wire::tls::certificate::{BACKDATE_INTERVAL, key_and_csr};
 use keyhole_wire::tls::{PeerIdentity, connect};
 use tokio::sync::watch;
 
-use super::{IdentityStore, IssuedCertificate, JoinError, Membership, failed, now};
+use super::{IdentityStore, IssuedCertificate, JoinError, Membership, now, status_error};
 
 /// The longest sleep between two readings of the clock, which somebody may set meanwhile.
 const CHECK_INTERVAL: Duration = Duration::from_secs(10);
@@ -138,7 +138,7 @@ async fn renew_once(
     let reply = CaClient::new(channel)
         .renew(v1::RenewRequest { csr: csr.into() })
         .await
-        .map_err(|status| failed(addr, &status))?
+        .map_err(|status| status_error(addr, &status))?
         .into_inner();
     let issued = IssuedCertificate::new(addr, reply, key, membership.tls.roots())?;
     let found = issued.identity.subject().id.clone();

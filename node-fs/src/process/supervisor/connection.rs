@@ -4,7 +4,7 @@ use std::os::fd::{AsFd, BorrowedFd, OwnedFd};
 use std::path::Path;
 
 use super::upgrade::ReceivedFds;
-use super::{SupervisorError, failed};
+use super::{SupervisorError, system_error};
 use crate::kernel::mount::{
     AttachedMount, FuseControl, MountError, MountPoint, Superblock, is_bound,
 };
@@ -44,13 +44,14 @@ impl FuseConnection {
         let device = superblock.device().try_clone_to_owned();
         let mount = superblock.mount().try_clone_to_owned();
         Ok(Self {
-            device: device.map_err(failed("share the FUSE device"))?,
+            device: device.map_err(system_error("share the FUSE device"))?,
             init: memfd_with("keyhole-init", superblock.init())
-                .map_err(failed("keep FUSE_INIT"))?,
-            resend_counts: ResendCounts::create().map_err(failed("make the resend counts"))?,
-            handles: HandleCounts::create().map_err(failed("make the handle counts"))?,
+                .map_err(system_error("keep FUSE_INIT"))?,
+            resend_counts: ResendCounts::create()
+                .map_err(system_error("make the resend counts"))?,
+            handles: HandleCounts::create().map_err(system_error("make the handle counts"))?,
             mount: Mount::Detached(superblock),
-            shared_mount: mount.map_err(failed("share the FUSE mount"))?,
+            shared_mount: mount.map_err(system_error("share the FUSE mount"))?,
             aborted: false,
         })
     }
@@ -70,7 +71,7 @@ impl FuseConnection {
         else {
             return Ok(None);
         };
-        let device_of_mount = device.try_clone().map_err(failed("share the FUSE device"))?;
+        let device_of_mount = device.try_clone().map_err(system_error("share the FUSE device"))?;
         let Some(mount) = AttachedMount::inherit(device_of_mount, number)? else { return Ok(None) };
         if mount.path() != path {
             mount.detach()?;
@@ -83,7 +84,7 @@ impl FuseConnection {
             resend_counts: ResendCounts::from(resend_counts),
             handles,
             mount: Mount::Attached(mount),
-            shared_mount: shared_mount.map_err(failed("share the FUSE mount"))?,
+            shared_mount: shared_mount.map_err(system_error("share the FUSE mount"))?,
             aborted: false,
         };
         Ok(Some((MountPoint::inherit(path.to_owned(), lock), connection)))

@@ -12,7 +12,7 @@ use keyhole_wire::private_socket::ListenerError;
 
 use super::listener::ControlListener;
 use super::upgrade::ReceivedFds;
-use super::{SupervisorError, failed};
+use super::{SupervisorError, system_error};
 use crate::process::inheritance::{
     CONTROL, CREDENTIALS, KEY, NamedFds, OWN_CREDENTIALS, OWN_PLUGIN, PLUGIN, READERS, STATE,
     VALUES, memfd_with,
@@ -69,22 +69,22 @@ impl InheritedFds {
         control_socket: &Path,
         plugin: Option<&Path>,
     ) -> Result<Self, SupervisorError> {
-        let (life, life_write) = io::pipe().map_err(failed("make a pipe"))?;
+        let (life, life_write) = io::pipe().map_err(system_error("make a pipe"))?;
         let key = inherited.take(KEY).and_then(|key| SecretFd::adopt(key).ok());
         // State and values can be read only with their key.
         let (state, values, key) = match (inherited.take(STATE), inherited.take(VALUES), key) {
             (Some(state), Some(values), Some(key)) => (state, values, key),
             _ => (
-                memfd_with("keyhole-state", b"").map_err(failed("make the state memory"))?,
-                memfd_with("keyhole-values", b"").map_err(failed("make the memory of values"))?,
+                memfd_with("keyhole-state", b"").map_err(system_error("make the state memory"))?,
+                memfd_with("keyhole-values", b"")
+                    .map_err(system_error("make the memory of values"))?,
                 SecretFd::create()?,
             ),
         };
         let readers = match inherited.take(READERS) {
             Some(readers) => readers,
-            None => {
-                memfd_with("keyhole-readers", b"").map_err(failed("make the memory of readers"))?
-            }
+            None => memfd_with("keyhole-readers", b"")
+                .map_err(system_error("make the memory of readers"))?,
         };
         let listener = open_control(control_socket, inherited.take(CONTROL))?;
         let credentials = match inherited.take(CREDENTIALS) {
