@@ -276,7 +276,7 @@ fn start_health_monitor(
         .map_err(system_error("start the thread for health reports"))
 }
 
-/// Also starts the metrics server, so that it can report "starting" while the node joins.
+/// Starts the tokio runtime and the metrics server, which reports "starting" while the node joins.
 fn start_runtime(
     config: &NodeConfig,
 ) -> Result<(tokio::runtime::Runtime, MetricsServer), WorkerError> {

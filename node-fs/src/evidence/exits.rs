@@ -242,8 +242,8 @@ impl Table {
         self.exits.iter_mut().find(|exit| (exit.run.task, exit.run.process) == key)
     }
 
-    /// Finished jobs must not evict a crash, and a crash loop must not evict the restart that began
-    /// it.
+    /// Adds an exit, and evicts another if a limit is reached. Finished jobs must not evict a
+    /// crash, and a crash loop must not evict the restart that began it.
     fn push(&mut self, new: Exit) {
         let is_same_workload = |exit: &Exit| {
             (&exit.run.service, &exit.run.workload, exit.run.is_ordered)

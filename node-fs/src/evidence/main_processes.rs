@@ -6,8 +6,9 @@ use super::members::TaskMembers;
 use crate::kernel::mountinfo;
 use crate::kernel::processes::{ProcessStat, namespace_pids, read_text};
 
-/// A process whose parent has the volume is not a separate container, even in a sandbox. Nor is a
-/// process that `docker exec` has put into a container's cgroup.
+/// Returns the main process of each container. A process whose parent has the volume is not a
+/// separate container, even in a sandbox. Nor is a process that `docker exec` has put into a
+/// container's cgroup.
 pub fn container_main_processes(members: &TaskMembers) -> Vec<u32> {
     let cgroup = |pid: u32| read_text(pid, "cgroup").ok();
     let init_cgroups: BTreeSet<_> = members

@@ -18,7 +18,7 @@ use crate::kernel::mountinfo;
 use crate::kernel::processes::{self, ProcessStat, is_gone};
 use crate::memory::registry::Task;
 
-/// How often the processes are listed again because a newly listed one has exited.
+/// How many times the processes are listed again because a newly listed one has exited.
 const MAX_ROUNDS: usize = 8;
 
 /// The processes of one task.
@@ -100,7 +100,8 @@ impl TaskMembers {
         Self::search(|| processes_below(cgroup), |_| Ok(true))
     }
 
-    /// `inspect` returns whether the process is still there.
+    /// Collects the processes that `list` returns, and calls `inspect` for each. `inspect` returns
+    /// whether the process is still there.
     fn search(
         list: impl Fn() -> io::Result<Vec<u32>>,
         inspect: impl FnMut(u32) -> io::Result<bool>,
@@ -184,8 +185,8 @@ impl TaskMembers {
         Lineage { parent: Some(parent.id(stat.parent)), may_be_orphan }
     }
 
-    /// An orphan stays in its pid namespace. So a process in a container whose parent is outside
-    /// was put there from outside, as by `docker exec`.
+    /// Whether the process was put into its container from outside, as by `docker exec`. A parent
+    /// outside the pid namespace shows this, because an orphan is adopted inside.
     fn is_started_by_engine(&self, pid: u32, stat: &ProcessStat) -> bool {
         let nested_pids = processes::namespace_pids(pid).unwrap_or_default();
         // In a cgroup task, the first process of a namespace may come from `unshare --fork`.

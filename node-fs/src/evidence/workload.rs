@@ -27,7 +27,8 @@ pub enum Workload {
 }
 
 impl Workload {
-    /// A volume does not identify its container, so `cgroup` is that of the program.
+    /// Finds the workload that a task's program belongs to. A volume does not identify its
+    /// container, so `cgroup` is that of the program.
     pub fn identify(root: &CgroupRoot, task: &Task, cgroup: Option<&str>) -> Self {
         let found = match &task.kind {
             TaskKind::Pod(_, pod) => Some(Self::Pod(pod.to_string())),

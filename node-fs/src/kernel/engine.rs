@@ -30,7 +30,7 @@ pub struct Container {
     id: String,
     name: String,
     pub state: ContainerState,
-    /// How often its restart policy has started it.
+    /// How many times the restart policy has restarted the container.
     pub restart_count: u64,
     config: Config,
     host_config: HostConfig,
@@ -77,8 +77,8 @@ struct RestartPolicy {
 }
 
 impl Container {
-    /// `id` has only hexadecimal digits. The error is `NotFound` if there is no such container or
-    /// socket.
+    /// Asks the engine at `socket` about a container. `id` has only hexadecimal digits. The error
+    /// is `NotFound` if there is no such container or socket.
     pub fn inspect(socket: &Path, id: &str) -> io::Result<Self> {
         let body = call(socket, &format!("GET /containers/{id}/json"), INSPECT_TIMEOUT)?;
         // The parser's error could quote the answer.

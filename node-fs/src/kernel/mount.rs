@@ -399,7 +399,7 @@ fn read_init(device: &OwnedFd) -> Result<Vec<u8>, MountError> {
     Ok(buffer)
 }
 
-/// Creates a path absolute, and creates the parent directory if it is missing. Symbolic links are
+/// Makes a path absolute, and creates the parent directory if it is missing. Symbolic links are
 /// replaced by their targets, but the last component is never looked at. It may be a dead mount,
 /// and the lookup could hang.
 pub(crate) fn resolve(wanted: &Path) -> Result<PathBuf, MountError> {

@@ -119,8 +119,8 @@ fn record_aad(number: u64) -> Aad {
     Aad::new().text("keyhole node state").number(FORMAT).number(number)
 }
 
-/// A task's chunk needs no number. The record has the authentication tag of the chunk. So no other
-/// chunk is accepted in its place.
+/// Returns the associated data for a task's chunk. The chunk needs no number, because the record
+/// has its authentication tag and so accepts no other chunk in its place.
 fn chunk_aad() -> Aad {
     Aad::new().text("keyhole node state part")
 }

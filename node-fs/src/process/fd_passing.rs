@@ -36,7 +36,7 @@ pub(super) fn send(socket: impl AsFd, named_fds: &[(String, BorrowedFd<'_>)]) ->
     Ok(())
 }
 
-/// `None` if the other end is closed.
+/// Receives descriptors. Returns `None` if the other end is closed.
 pub(super) fn receive(socket: &UnixStream) -> io::Result<Option<OwnedFds>> {
     let mut names = [0; 4096];
     let mut space = [MaybeUninit::uninit(); rustix::cmsg_space!(ScmRights(MAX_FDS))];

@@ -111,7 +111,8 @@ impl SecretsFilesystem {
         self.containers.callers().task_of(request.pid()).map_err(internal("identify a caller"))
     }
 
-    /// On a filesystem that allows idmapped mounts, requests carry no uid.
+    /// Returns the caller's uid, and looks it up if necessary. On a filesystem that allows idmapped
+    /// mounts, requests carry no uid.
     fn uid_of(&self, request: &Request) -> u32 {
         match request.uid() {
             u32::MAX => self.containers.callers().uid_of(request.pid()).unwrap_or(u32::MAX),
@@ -492,8 +493,8 @@ impl Filesystem for SecretsFilesystem {
         reply.error(Errno::EINVAL);
     }
 
-    /// Many programs check whether a file that they open is a terminal. Without this method, each
-    /// such check would add a line to the log.
+    /// Rejects every ioctl with `ENOTTY`. Many programs check whether a file that they open is a
+    /// terminal. Without this method, each such check would add a line to the log.
     fn ioctl(
         &self,
         _: &Request,

@@ -26,7 +26,7 @@ impl StaleOpens {
         self.change(|threads| !threads.remove(&thread) && threads.insert(thread))
     }
 
-    /// Call this when a thread has opened the current version.
+    /// Forgets a thread's stale open. Call this when a thread has opened the current version.
     pub fn clear(&self, thread: u32) {
         if self.any.load(Ordering::Relaxed) {
             self.change(|threads| threads.remove(&thread));

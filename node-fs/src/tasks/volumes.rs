@@ -302,7 +302,8 @@ fn not_found(name: &str) -> String {
     format!("volume {name} not found")
 }
 
-/// Compose and others choose the names of volumes, so a volume may need the name of its service.
+/// Formats the error for a volume that cannot be mounted. Compose and others choose the names of
+/// volumes, so a volume may need the name of its service.
 fn refusal(volume: &str, service: &str, error: &TaskError) -> String {
     if volume != service || !matches!(error, TaskError::UnknownService(_)) {
         return error.to_string();

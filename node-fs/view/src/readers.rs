@@ -3,13 +3,17 @@
 //! The node sees every open, but no forks or exits. This table therefore records who held what
 //! during which interval, and a [`ProcessCensus`] supplies the task's process tree.
 //!
-//! | a process holds | until |
-//! |---|---|
-//! | what it has read | it reads again |
-//! | what the launcher has read, as this process or as an ancestor | it exits |
-//! | what a child has read, once the child has exited, as in `PW=$(cat pw)` | it, a child, or a later child's descendant reads |
-//! | what its parent held at the fork | as for the parent |
-//! | if its parent is unknown: everything held in the task when it started | it reads again |
+//! A process is assumed to hold:
+//!
+//! - **What it has read itself**, until it reads the secret again.
+//! - **What the launcher has read** in this process or an ancestor. The launcher puts the value
+//!   into an environment variable, so the process holds it until it exits.
+//! - **What a child has read**, once that child has exited, as in `PW=$(cat pw)`. This lasts until
+//!   the secret is read again by the process, by one of its children, or by a descendant of a child
+//!   that started later.
+//! - **What its parent held at the fork.** The rules above say how long it keeps each such value.
+//! - **Everything held in the task when it started**, if its parent is unknown. This lasts until it
+//!   reads the secret itself.
 //!
 //! Invariant: when in doubt, a process is assumed to hold a version. A version is forgotten only
 //! when a complete census finds no possible holder.

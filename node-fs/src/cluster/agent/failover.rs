@@ -59,8 +59,9 @@ pub(super) struct SilenceLimits {
 }
 
 impl SilenceLimits {
-    /// Must be called when a stream with `manager` has ended, or when it could not be opened.
-    /// `lasted` is the time since the node called the manager.
+    /// Doubles the silence limit of `manager`, or resets it if the stream was stable. Must be
+    /// called when a stream with `manager` has ended, or when it could not be opened. `lasted` is
+    /// the time since the node called the manager.
     pub(super) fn on_stream_closed(&mut self, manager: &str, lasted: Duration) {
         let longer = (self.silence(manager) * 2).min(MAX_SILENCE_TIMEOUT);
         self.silence.insert(manager.to_owned(), longer);

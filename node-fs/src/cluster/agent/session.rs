@@ -405,6 +405,7 @@ impl Agent {
         let Some((since, change)) = self.held.take() else { return Ok(false) };
         let shown_incarnation = self.updater.revision().incarnation;
         let next = change.assignment.revision;
+        // Incarnation 0 means that nothing has been shown yet.
         let is_restored = shown_incarnation != 0 && shown_incarnation != next.incarnation;
         if is_restored && self.task_calls.is_reclaiming() && since.elapsed() < HOLD_TIMEOUT {
             self.held = Some((since, change));

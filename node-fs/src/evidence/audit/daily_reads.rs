@@ -40,7 +40,7 @@ struct Table {
     seen: HashSet<u64>,
     /// By service and secret.
     programs: HashMap<u64, Vec<String>>,
-    /// How often further programs have opened a version.
+    /// How many times further programs have opened a version.
     others: HashMap<u64, u64>,
     pending: VecDeque<v1::ReportedRead>,
     lost: u64,

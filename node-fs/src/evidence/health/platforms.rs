@@ -157,7 +157,8 @@ impl Platforms {
         Self { plugin, ..Self::default() }
     }
 
-    /// One call of `systemctl` for many units is far cheaper than one for each.
+    /// Loads the state of these units into the cache. One call of `systemctl` for many units is far
+    /// cheaper than one for each.
     pub(super) fn load_units(&mut self, names: &[&str]) {
         let states = Path::new(SYSTEMD_MARKER).exists().then(|| systemd::show(names));
         for name in names {
@@ -272,7 +273,8 @@ fn docker_clients() -> BTreeMap<u32, Vec<String>> {
         .collect()
 }
 
-/// Any user can name a program `docker`, so only root's processes count.
+/// Returns the command line of a process if it is a Docker client. Any user can name a program
+/// `docker`, so only root's processes count.
 fn docker_client_args(pid: u32) -> Option<Vec<String>> {
     if processes::read(pid, "comm").ok()? != b"docker\n" || processes::owner(pid).ok()? != 0 {
         return None;

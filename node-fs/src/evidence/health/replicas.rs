@@ -196,7 +196,8 @@ impl<'a> ReplicaSearch<'a> {
         })
     }
 
-    /// `None` if the process is only a helper of its container, or a leftover.
+    /// Returns the run of a main process and its status, or `None` if the process is only a helper
+    /// of its container, or a leftover.
     fn describe(&mut self, task: &Task, main: &ProcessHandle) -> Option<(Run, RunStatus)> {
         let mut run = self.sources.crash_watcher.exits.describe(task, main, None);
         let is_own_cgroup = task.cgroup().is_some_and(|cgroup| cgroup.own);
@@ -230,7 +231,8 @@ impl<'a> ReplicaSearch<'a> {
     }
 }
 
-/// A pod stays a replica while none of its containers runs. `None` for any other task.
+/// Describes a pod with no running container, which still counts as a replica. Returns `None` for
+/// any other kind of task.
 fn idle_pod(task: &Task) -> Option<(Run, RunStatus)> {
     let run = Run {
         task: task.id,

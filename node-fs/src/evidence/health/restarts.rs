@@ -55,8 +55,8 @@ impl RestartOrders {
         Self { set_restarting, started: BTreeMap::new() }
     }
 
-    /// Call this before querying the platforms. Otherwise a restart in progress could be mistaken
-    /// for its result.
+    /// Drops expired orders, and records the errors of finished restarts. Call this before querying
+    /// the platforms. Otherwise a restart in progress could be mistaken for its result.
     pub(super) fn collect_outcomes(&mut self) {
         self.started.retain(|_, order| order.last_mentioned.elapsed() < ORDER_LIFETIME);
         for order in self.started.values_mut() {
@@ -143,8 +143,9 @@ impl RestartOrders {
         Ok(Order { thread: Some(thread), error: None, is_signal, last_mentioned: Instant::now() })
     }
 
-    /// A volume request does not identify its container, so only a container that starts after the
-    /// canary's exit counts as the successor.
+    /// Marks the task as restarting, so that its successor gets the canary version. A volume
+    /// request does not identify its container, so only a container that starts after the canary's
+    /// exit counts as the successor.
     fn transfer_canary(&self, canary: &Replica) -> io::Result<()> {
         let task = canary.task.clone();
         let set_restarting = self.set_restarting.clone();
@@ -169,8 +170,8 @@ fn open_processes(replica: &Replica) -> Vec<ProcessHandle> {
 }
 
 impl Action {
-    /// `replica` is the run that is to be replaced, if it still runs. `None` if nothing can or need
-    /// be done now.
+    /// Chooses how to restart a workload. `replica` is the run that is to be replaced, if it still
+    /// runs. `None` if nothing can or need be done now.
     fn choose(state: WorkloadState, replica: Option<&Replica>, only_term: bool) -> Option<Self> {
         let is_down = state.down_reason().is_some();
         // The leader has checked this too, but an engine may have gone since.

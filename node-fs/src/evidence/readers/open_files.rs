@@ -118,7 +118,8 @@ pub(super) fn descriptors(
     Ok(())
 }
 
-/// A process whose memory or namespace is gone holds nothing.
+/// Turns the error for an exited process into an empty result. A process whose memory or namespace
+/// is gone holds nothing.
 pub(super) fn default_if_exited<T: Default>(result: io::Result<T>) -> io::Result<T> {
     match result {
         Err(error) if is_gone(&error) || error.kind() == io::ErrorKind::InvalidInput => {

@@ -105,8 +105,8 @@ fn delegated(root: &CgroupRoot, id: CgroupId) -> Result<Vec<(CgroupPath, u32)>, 
     Ok(delegated)
 }
 
-/// `None` if the thing that was looked for does not exist any more. If this process is out of
-/// descriptors, that is an error: the rules must not miss a fact.
+/// Turns a failed lookup into `None`, as its target may be gone. Running out of descriptors stays
+/// an error, because the rules must not miss a fact.
 fn existing<T>(
     root: &CgroupRoot,
     found: Result<T, impl Into<io::Error>>,

@@ -51,7 +51,7 @@ pub enum CgroupEnd {
 enum Notification {
     /// Its `cgroup.events` has changed.
     Changed,
-    /// It may have changed or be gone.
+    /// The cgroup may have changed or be gone.
     MaybeChanged,
 }
 

@@ -31,9 +31,9 @@ pub(super) struct DeadMount<'a> {
     pub(super) inner: Vec<&'a MountEntry>,
 }
 
-/// Finds the dead mounts in the table of a namespace. `node_mount` is the mount of this node, `machine`
-/// has the mounts of the machine, and `tasks` the directories of all live tasks. `has_task` says
-/// whether a task of this node runs in the namespace.
+/// Finds the dead mounts in the table of a namespace. `node_mount` is the mount of this node,
+/// `machine` has the mounts of the machine, and `tasks` the directories of all live tasks.
+/// `has_task` says whether a task of this node runs in the namespace.
 pub(super) fn find_dead<'a>(
     mounts: &'a [MountEntry],
     node_mount: &MountEntry,

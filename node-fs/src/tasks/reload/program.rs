@@ -98,8 +98,9 @@ pub(super) enum RestartMethod {
     Container,
 }
 
-/// `None` if nothing would restart it. A unit counts only if the task contains its main process:
-/// somebody may have typed `keyhole run` in a shell that belongs to `ssh.service`.
+/// Returns how the task's program can be restarted, or `None` if nothing would restart it. A unit
+/// counts only if the task contains its main process: somebody may have typed `keyhole run` in a
+/// shell that belongs to `ssh.service`.
 pub(super) fn restart_method(root: &CgroupRoot, task: &Task) -> Option<RestartMethod> {
     let Some(cgroup) = task.cgroup() else { return Some(RestartMethod::Container) };
     match identify(&root.cgroup_of(&cgroup.path).ok()?).ok()?? {

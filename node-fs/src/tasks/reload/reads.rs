@@ -27,7 +27,8 @@ struct AwaitedRead {
 }
 
 impl AwaitedReads {
-    /// Call this when a process of the task has opened a file with this value.
+    /// Notifies whoever waits for this read. Call this when a process of the task has opened a file
+    /// with this value.
     pub fn on_open(&self, task: TaskId, value: ValueKey) {
         if self.watcher_count.load(Ordering::Relaxed) != 0 {
             let mut watchers = self.watchers.lock();

@@ -96,7 +96,8 @@ pub struct ProcessCensus {
 }
 
 impl ProcessCensus {
-    /// A process that started after the scan did may be running without being listed.
+    /// Whether the census leaves it possible that the process runs. A process that started after
+    /// the scan did may be running without being listed.
     pub(super) fn may_be_running(&self, process: ProcessId) -> bool {
         process == ProcessId::UNKNOWN
             || process.start >= self.began
