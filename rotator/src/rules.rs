@@ -30,6 +30,21 @@ pub enum DueStep {
     },
 }
 
+/// Whether a credential has not been revoked yet.
+pub(crate) fn is_active(credential: &CredentialInfo) -> bool {
+    credential.ended_at == 0
+}
+
+/// Returns the time of an operator's pending rotation request, in Unix nanoseconds.
+pub(crate) fn requested_at(info: &RotationInfo) -> Option<u64> {
+    (info.asked_at != 0).then_some(info.asked_at)
+}
+
+/// Whether an operator has reported a leak, by requesting a rotation with `--now`.
+pub(crate) fn is_leaked(info: &RotationInfo) -> bool {
+    requested_at(info).is_some() && info.now
+}
+
 /// The steps that are due, most urgent first. `known` is the managers' record of the secret, or
 /// `None` before its first credential. Times are Unix nanoseconds.
 pub fn due_steps(
@@ -41,10 +56,10 @@ pub fn due_steps(
     let Some(known) = known else {
         return vec![DueStep::Create];
     };
-    let leaked = known.asked_at != 0 && known.now;
+    let leaked = is_leaked(known);
     let mut steps = Vec::new();
     for credential in &known.credentials {
-        if credential.ended_at == 0 && credential.version != known.current {
+        if is_active(credential) && credential.version != known.current {
             steps.push(DueStep::Revoke {
                 version: credential.version,
                 id: credential.id.clone(),
@@ -62,7 +77,7 @@ pub fn due_steps(
 
 fn is_rotation_due(name: &str, schedule: Option<Schedule>, known: &RotationInfo, now: u64) -> bool {
     let next = schedule.map(|schedule| schedule.next(name, known.made_at, now));
-    known.asked_at != 0 || known.restored || next.is_some_and(|next| next <= now)
+    requested_at(known).is_some() || known.restored || next.is_some_and(|next| next <= now)
 }
 
 /// While revocations must wait for a login with the current credential, returns that credential and
@@ -127,9 +142,10 @@ pub fn differences(known: &RotationInfo, listed: &CredentialList) -> Vec<Differe
             .zip(newest.as_ref())
             .is_some_and(|(run, newest)| run.is_same_incarnation(newest))
     };
+
     let mut found = Vec::new();
     for credential in
-        known.credentials.iter().filter(|credential| credential.ended_at == 0 && !credential.ending)
+        known.credentials.iter().filter(|credential| is_active(credential) && !credential.ending)
     {
         let copies: Vec<_> =
             listed.servers.iter().flatten().filter(|copy| copy.id == credential.id).collect();
@@ -144,16 +160,19 @@ pub fn differences(known: &RotationInfo, listed: &CredentialList) -> Vec<Differe
             found.push(Difference::Lost { version: credential.version, id });
         }
     }
+
+    // The reverse check: logins at the source that the managers do not consider active.
     for copy in listed.servers.iter().flatten() {
         let id = copy.id.clone();
         match known.credentials.iter().rfind(|credential| credential.id == id) {
-            Some(credential) if credential.ended_at == 0 => {}
+            Some(credential) if is_active(credential) => {}
             Some(credential) if is_same_incarnation(copy) && copy.run < newest => {
                 found.push(Difference::Revived { version: credential.version, id });
             }
             _ => found.push(Difference::Unknown { id }),
         }
     }
+
     found.sort();
     found.dedup();
     found

@@ -42,7 +42,8 @@ pub async fn run<M: Managers, S: Sources>(
                         .iter()
                         .find(|rotation| rotation.name == worker.name().as_str())
                         .cloned();
-                    if worker.should_run(known.as_ref()) {
+                    worker.reset_backoff_on_new_request(known.as_ref());
+                    if worker.is_pass_due() {
                         passes.spawn(async move { (worker.run_pass(known).await, worker) });
                     } else {
                         idle.push(worker);
@@ -60,6 +61,7 @@ pub async fn run<M: Managers, S: Sources>(
                 }
             }
         }
+
         let tick = sleep(POLL_INTERVAL);
         tokio::pin!(tick);
         loop {

@@ -11,6 +11,7 @@ use keyhole_proto::v1::rotate_at_source_request::{Begin, Step};
 use keyhole_proto::v1::{RotateAtSourceReply, RotationInfo};
 use tokio::time::Instant;
 
+use self::revoke::Urgency;
 use super::logins::LoginWatch;
 use super::parties::{ManagerError, Managers, Sources};
 use super::proof::LoginProof;
@@ -30,6 +31,8 @@ const FIRST_RETRY_DELAY: Duration = Duration::from_secs(2);
 const MAX_RETRY_DELAY: Duration = Duration::from_secs(600);
 /// Two rotators may see different problems. Each repeats its own only after this time.
 const REPEAT_DELAY: Duration = Duration::from_secs(600);
+/// A superseded run gives the other rotator this multiple of its own duration to finish.
+const YIELD_FACTOR: u32 = 4;
 
 #[derive(Debug, thiserror::Error)]
 enum StepError {
@@ -53,8 +56,8 @@ pub(super) struct SecretWorker<M, S> {
     section: Arc<Section>,
     next_pass_at: Instant,
     pass_delay: Duration,
-    /// The time of the latest operator request that this worker has seen.
-    asked_at: u64,
+    /// The time of the latest operator request that this worker has seen, in Unix nanoseconds.
+    last_request_at: Option<u64>,
     next_create_at: Instant,
     retry_delay: Duration,
     /// Until then, another rotator may finish its run.
@@ -75,9 +78,12 @@ pub(super) struct SecretWorker<M, S> {
     watches: BTreeMap<String, LoginWatch>,
     /// The problem that was reported last, and when.
     reported: Option<(String, Instant)>,
-    /// This field and those below describe the current pass.
+    /// The problems of the current pass.
     problems: Vec<String>,
+    /// Whether the managers' record has changed since the current pass received it, through this
+    /// rotator or another. The remaining steps are left to the next pass, which starts at once.
     has_changed: bool,
+    /// Whether the current pass has postponed a revocation until the new credential is used.
     is_unproven: bool,
 }
 
@@ -96,7 +102,7 @@ impl<M: Managers, S: Sources> SecretWorker<M, S> {
             section: Arc::new(section),
             next_pass_at: now,
             pass_delay: FIRST_PASS_DELAY,
-            asked_at: 0,
+            last_request_at: None,
             next_create_at: now,
             retry_delay: FIRST_RETRY_DELAY,
             yield_until: now,
@@ -119,15 +125,18 @@ impl<M: Managers, S: Sources> SecretWorker<M, S> {
         &self.name
     }
 
-    /// Whether a pass is due. A new operator request resets the backoff.
-    pub(super) fn should_run(&mut self, known: Option<&RotationInfo>) -> bool {
-        let asked_at = known.map_or(0, |known| known.asked_at);
-        if asked_at > self.asked_at {
-            self.asked_at = asked_at;
+    /// Resets the backoffs if an operator has requested a rotation since the last call.
+    pub(super) fn reset_backoff_on_new_request(&mut self, known: Option<&RotationInfo>) {
+        let requested_at = known.and_then(rules::requested_at);
+        if requested_at > self.last_request_at {
+            self.last_request_at = requested_at;
             self.next_pass_at = Instant::now();
             self.retry_delay = FIRST_RETRY_DELAY;
             self.allow_create();
         }
+    }
+
+    pub(super) fn is_pass_due(&self) -> bool {
         self.next_pass_at.max(self.yield_until) <= Instant::now() && !self.section.is_paused()
     }
 
@@ -142,42 +151,68 @@ impl<M: Managers, S: Sources> SecretWorker<M, S> {
         self.problems = Vec::from_iter(self.section.conflict.clone());
         self.has_changed = false;
         self.is_unproven = false;
-        if self.problems.is_empty() && self.run_due_steps(known.as_ref()).await.is_err() {
-            // Unreported steps will be due again once the managers are reachable.
-            self.next_pass_at = Instant::now() + FIRST_PASS_DELAY;
-            return false;
+
+        if self.section.conflict.is_none() {
+            let outcome = self.run_due_steps(known.as_ref()).await;
+            if outcome.is_err() {
+                // Unreported steps will be due again once the managers are reachable.
+                self.next_pass_at = Instant::now() + FIRST_PASS_DELAY;
+                return false;
+            }
         }
-        let is_new = self.report(known.as_ref()).await;
-        self.pass_delay =
-            if is_new { FIRST_PASS_DELAY } else { (self.pass_delay * 2).min(MAX_PASS_DELAY) };
+
+        if self.has_changed {
+            // The next pass reports the problems that remain.
+            self.pass_delay = FIRST_PASS_DELAY;
+            self.next_pass_at = Instant::now();
+            return true;
+        }
+
+        let is_new_problem = self.report_problems(known.as_ref()).await;
+        self.schedule_next_pass(is_new_problem);
+        false
+    }
+
+    /// Backs off after a pass that changed nothing, if a problem or a postponed revocation remains.
+    fn schedule_next_pass(&mut self, is_new_problem: bool) {
+        self.pass_delay = if is_new_problem {
+            FIRST_PASS_DELAY
+        } else {
+            (self.pass_delay * 2).min(MAX_PASS_DELAY)
+        };
         self.next_pass_at = Instant::now();
-        if (self.is_unproven || !self.problems.is_empty()) && !self.has_changed {
+        if self.is_unproven || !self.problems.is_empty() {
             // The backoff must not delay a short `end-after`.
             let max_delay = self.section.end_after.map_or(MAX_PASS_DELAY, |time| time / 2);
             self.next_pass_at += self.pass_delay.min(max_delay);
         }
-        self.has_changed
     }
 
-    /// Fails only if the managers cannot be reached.
+    /// Repairs differences from the source, then revokes and creates what is due. Fails only if the
+    /// managers cannot be reached.
     async fn run_due_steps(&mut self, known: Option<&RotationInfo>) -> Result<(), ManagerError> {
         let mut due =
             rules::due_steps(self.name.as_str(), self.section.schedule, known, unix_nanos());
         let known = known.cloned().unwrap_or_default();
-        let is_leaked = known.asked_at != 0 && known.now;
-        let active = known.credentials.iter().filter(|credential| credential.ended_at == 0).count();
+        let is_leaked = rules::is_leaked(&known);
+        let is_rotation_due = due.contains(&DueStep::Create);
+        let active =
+            known.credentials.iter().filter(|credential| rules::is_active(credential)).count();
         let mut to_revoke = Vec::new();
         for step in &due {
             if let DueStep::Revoke { id, .. } = step {
                 to_revoke.push(id.clone());
             }
         }
+
+        // A repair replaces a current credential that the source rejects.
         let mut is_repair = false;
         // A new credential waits for a comparison only if that may free a role.
-        if self.no_free_role || !(due.contains(&DueStep::Create) && self.may_create(active)) {
+        let can_rotate_now = is_rotation_due && self.may_create(active);
+        if self.no_free_role || !can_rotate_now {
             for difference in self.compare(&known).await? {
                 match &difference {
-                    Difference::Refused { .. } => is_repair = !due.contains(&DueStep::Create),
+                    Difference::Refused { .. } => is_repair = !is_rotation_due,
                     Difference::Unknown { id } => to_revoke.push(id.clone()),
                     Difference::Revived { .. } | Difference::Lost { .. } => {}
                 }
@@ -185,25 +220,25 @@ impl<M: Managers, S: Sources> SecretWorker<M, S> {
             }
         }
         self.watches.retain(|id, _| to_revoke.contains(id));
-        // The next rotation needs the role, so it does not wait for a login.
-        let needs_role = due.contains(&DueStep::Create);
         if is_repair {
             due.push(DueStep::Create);
         }
+
         for step in due {
-            // The managers' state has changed, so leave the rest to the next pass.
             if self.has_changed {
                 break;
             }
             match step {
                 DueStep::Create => self.create_if_allowed(active, is_leaked, is_repair).await?,
                 DueStep::Revoke { version, id, decided, now } => {
-                    let awaited = if needs_role {
+                    // The next rotation needs the role, so it does not wait for a login.
+                    let awaited = if is_rotation_due {
                         None
                     } else {
                         rules::awaited_login(&known, self.section.end_after, unix_nanos())
                     };
-                    let revoked = self.revoke(version, &id, decided, now, awaited).await;
+                    let urgency = if now { Urgency::Immediate } else { Urgency::Normal };
+                    let revoked = self.revoke(version, &id, decided, urgency, awaited).await;
                     self.record_revocation(
                         revoked,
                         format!("version {version} ({id}) stays valid"),
@@ -234,27 +269,22 @@ impl<M: Managers, S: Sources> SecretWorker<M, S> {
 
     /// Reports the current problem to the managers, without repeating it. Returns whether it is
     /// new.
-    async fn report(&mut self, known: Option<&RotationInfo>) -> bool {
-        // After a change, the next pass sees what is left.
-        if self.has_changed {
-            return true;
-        }
+    async fn report_problems(&mut self, known: Option<&RotationInfo>) -> bool {
         let mut problem = [self.problems.as_slice(), &self.reminders].concat().join("; ");
         problem.truncate(problem.floor_char_boundary(MAX_PROBLEM_BYTES));
         let stored = known.map_or("", |known| &known.problem);
         let last = self.reported.as_ref().filter(|(last, _)| *last == problem);
         let is_new = last.is_none();
-        let is_due = last.is_none_or(|(_, at)| {
-            (stored.is_empty() && known.is_some()) || at.elapsed() > REPEAT_DELAY
-        });
+        let was_cleared = known.is_some() && stored.is_empty();
+        let is_due = last.is_none_or(|(_, at)| was_cleared || at.elapsed() > REPEAT_DELAY);
+
         if is_new && !problem.is_empty() {
             tracing::warn!(secret = %self.name, "{problem}");
         }
         if is_due && problem != stored {
             // The managers show it to operators. If they are unreachable, it is still in the log.
-            if let Err(ManagerError::Unreachable(_)) =
-                self.step(Step::Failed(problem.clone())).await
-            {
+            let outcome = self.step(Step::Failed(problem.clone())).await;
+            if let Err(ManagerError::Unreachable(_)) = outcome {
                 return is_new;
             }
         }
@@ -270,9 +300,11 @@ impl<M: Managers, S: Sources> SecretWorker<M, S> {
         let Some(interval) = self.sources.compare_interval(&self.section) else {
             return Ok(Vec::new());
         };
-        if Instant::now() < self.next_compare_at || known.current == 0 {
+        let has_version = known.current != 0;
+        if Instant::now() < self.next_compare_at || !has_version {
             return Ok(Vec::new());
         }
+
         let ids = known.credentials.iter().map(|credential| credential.id.clone()).collect();
         let request = ListRequest { known: ids, settings: self.section.settings.clone() };
         let listed = match self.call_source(&request).await {
@@ -280,12 +312,13 @@ impl<M: Managers, S: Sources> SecretWorker<M, S> {
             Err(error) => {
                 // A failure to create a credential most likely has the same cause, so report only
                 // that.
-                if self.create_problem.is_none() || known.asked_at == 0 {
+                if self.create_problem.is_none() || rules::requested_at(known).is_none() {
                     self.problems.push(format!("cannot compare with the source: {error}"));
                 }
                 return Ok(Vec::new());
             }
         };
+
         let mut found = rules::differences(known, &listed);
         if found.is_empty() {
             found.extend(self.test_current_login(known).await);
@@ -299,10 +332,13 @@ impl<M: Managers, S: Sources> SecretWorker<M, S> {
         }
         self.problems.extend(listed.problems);
         self.reminders = listed.reminders;
+        if found.is_empty() {
+            return Ok(found);
+        }
+
         // Another rotator may have changed something between the two answers.
-        if !found.is_empty()
-            && self.managers.rotation_info(&self.name).await?.as_ref() != Some(known)
-        {
+        let latest = self.managers.rotation_info(&self.name).await?;
+        if latest.as_ref() != Some(known) {
             self.has_changed = true;
             found.clear();
         }
@@ -316,12 +352,15 @@ impl<M: Managers, S: Sources> SecretWorker<M, S> {
         let has_old_credential = known
             .credentials
             .iter()
-            .any(|credential| credential.ended_at == 0 && credential.version != known.current);
-        if *version != known.current || has_old_credential || self.call_source(login).await.is_ok()
-        {
+            .any(|credential| rules::is_active(credential) && credential.version != known.current);
+        if *version != known.current || has_old_credential {
             return None;
         }
-        Some(Difference::Refused { version: *version, id: login.id.clone() })
+
+        match self.call_source(login).await {
+            Ok(_) => None,
+            Err(_) => Some(Difference::Refused { version: *version, id: login.id.clone() }),
+        }
     }
 
     async fn repair(&mut self, difference: &Difference) -> Result<(), ManagerError> {
@@ -356,74 +395,94 @@ impl<M: Managers, S: Sources> SecretWorker<M, S> {
             self.problems.extend(self.create_problem.clone());
             return Ok(());
         }
+
         let mut run = None;
         let started = Instant::now();
         let outcome = self.create(is_leaked, &mut run).await;
         self.next_compare_at = Instant::now();
-        let no_free_role =
-            matches!(&outcome, Err(StepError::Source(error)) if error.is_none_free());
-        self.create_problem = match outcome {
-            Ok(()) => None,
+
+        match outcome {
+            Ok(()) => {
+                self.create_problem = None;
+                self.no_free_role = false;
+                self.has_changed = true;
+            }
             Err(StepError::Manager(error @ ManagerError::Unreachable(_))) => return Err(error),
-            // Another rotator has begun a run after this one, so the source is not at fault.
-            Err(_)
-                if run.is_some()
-                    && self.managers.rotation_info(&self.name).await?.map(|known| known.run)
-                        != run =>
-            {
-                // An immediate retry would supersede that run in turn, which livelocks on a slow
-                // machine.
-                self.yield_until = Instant::now() + (4 * started.elapsed()).min(MAX_PASS_DELAY);
-                return Ok(());
+            Err(error) => {
+                if let Some(run) = run {
+                    let latest = self.managers.rotation_info(&self.name).await?;
+                    let is_superseded = latest.is_none_or(|latest| latest.run != run);
+                    if is_superseded {
+                        // Another rotator has begun a run, so the source is not at fault. An
+                        // immediate retry would supersede that run, and livelock a slow machine.
+                        let delay = (YIELD_FACTOR * started.elapsed()).min(MAX_PASS_DELAY);
+                        self.yield_until = Instant::now() + delay;
+                        return Ok(());
+                    }
+                }
+                self.record_create_failure(&error, active);
             }
-            Err(error) if no_free_role && active > 1 => {
-                self.capacity = Some(active);
-                Some(format!("{error}; the next one is made when an old one has ended"))
-            }
-            Err(error) => Some(format!("no new credential: {error}")),
+        }
+        self.update_create_backoff(is_leaked, is_repair);
+        Ok(())
+    }
+
+    fn record_create_failure(&mut self, error: &StepError, active: usize) {
+        self.no_free_role = matches!(error, StepError::Source(error) if error.is_none_free());
+        let problem = if self.no_free_role && active > 1 {
+            self.capacity = Some(active);
+            format!("{error}; the next one is made when an old one has ended")
+        } else {
+            format!("no new credential: {error}")
         };
-        self.no_free_role = no_free_role;
-        self.has_changed = self.create_problem.is_none();
-        self.problems.extend(self.create_problem.clone());
+        self.problems.push(problem.clone());
+        self.create_problem = Some(problem);
+    }
+
+    fn update_create_backoff(&mut self, is_leaked: bool, is_repair: bool) {
+        let has_failed = self.create_problem.is_some();
+        let waits_for_role = self.capacity.is_some();
         // Back off after a repair too, in case it does not last.
-        if is_repair || (self.create_problem.is_some() && self.capacity.is_none()) {
+        if is_repair || (has_failed && !waits_for_role) {
             self.next_create_at = Instant::now() + self.retry_delay;
             let max_delay = if is_leaked { MAX_PASS_DELAY } else { MAX_RETRY_DELAY };
             self.retry_delay = (self.retry_delay * 2).min(max_delay);
-        } else if self.has_changed {
+        } else if !has_failed {
             self.retry_delay = FIRST_RETRY_DELAY;
             self.capacity = None;
         }
-        Ok(())
     }
 
     /// Creates, tests and delivers a credential. Stores the run number in `started_run`, even if a
     /// later step fails.
     async fn create(
         &mut self,
-        now: bool,
+        is_leaked: bool,
         started_run: &mut Option<String>,
     ) -> Result<(), StepError> {
         let reply = self.step(Step::Begin(Begin::default())).await?;
         *started_run = Some(reply.run.clone());
         let run = parse_run(&reply)?;
+
         let settings = self.section.settings.clone();
         let request = MakeRequest {
             run: run.clone(),
             keep: reply.keep,
             known: reply.known,
-            now,
+            now: is_leaked,
             settings: settings.clone(),
         };
         let NewCredential { id, value, expires } = self.call_source(&request).await?;
+
         let test = TestRequest { id, value, settings };
         if let Err(error) = self.call_source(&test).await {
             // Nobody will get this credential. If revoking it fails, the next comparison finds it.
             if !request.keep.contains(&test.id) {
-                let _ = self.revoke_at_source(&test.id, run, false).await;
+                let _ = self.revoke_at_source(&test.id, run, Urgency::Normal).await;
             }
             return Err(error.into());
         }
+
         let TestRequest { id, value, settings } = test;
         let created = NewCredential { id, value, expires };
         let proof = LoginProof::before_delivery(&*self.sources, &self.section, &created.id).await;
@@ -431,6 +490,7 @@ impl<M: Managers, S: Sources> SecretWorker<M, S> {
         self.proof = proof;
         self.proof.version = version;
         tracing::info!(secret = %self.name, version, credential = created.id, "made, tested and delivered a credential");
+
         let is_compared = self.sources.compare_interval(&self.section).is_some();
         self.delivered = is_compared
             .then_some((version, TestRequest { id: created.id, value: created.value, settings }));

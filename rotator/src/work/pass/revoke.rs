@@ -11,10 +11,22 @@ use keyhole_proto::v1::rotate_at_source_request::{
 use keyhole_proto::v1::{CredentialInfo, RotateAtSourceReply, UnprovenCredential};
 
 use super::{SecretWorker, StepError, parse_run};
-use crate::contract::{CredentialUser, EndAnswer, EndRequest, RunNumber, UsedRequest};
+use crate::contract::{CredentialUser, EndAnswer, EndRequest, RunNumber, UsedBy, UsedRequest};
+use crate::rules;
 use crate::source;
 use crate::work::logins::LoginWatch;
 use crate::work::parties::{ManagerError, Managers, Sources};
+
+/// The most programs that a warning about open sessions names.
+const MAX_LISTED_USERS: usize = 5;
+
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(super) enum Urgency {
+    /// Open sessions stay open.
+    Normal,
+    /// Revoke the credential even if it is in use, and close its sessions (`--now`).
+    Immediate,
+}
 
 /// The justification for revoking a credential.
 #[derive(Debug, Default)]
@@ -31,36 +43,70 @@ impl Evidence {
     fn new(text: &str) -> Self {
         Self { text: text.to_owned(), ..Self::default() }
     }
+
+    /// Records what the source could not observe, and which sessions stay open.
+    fn add_caveats(&mut self, used: &UsedBy) {
+        if !used.exact {
+            self.text +=
+                "; the server was only sampled, so a very short login may have been missed";
+        }
+        for reason in &used.unwatched {
+            self.text += &format!("; one server was down, and so not watched ({reason})");
+        }
+        if !used.by.is_empty() {
+            let names: Vec<String> = used.by.iter().take(MAX_LISTED_USERS).map(user_name).collect();
+            let open = format!("the sessions of {} stay open", names.join(", "));
+            self.text += &format!("; {open}");
+            self.warnings.push(open);
+        }
+    }
 }
 
 impl<M: Managers, S: Sources> SecretWorker<M, S> {
+    /// Revokes the credential of an old version, unless somebody may need it. `awaited` is the
+    /// result of [`rules::awaited_login`].
     pub(super) async fn revoke(
         &mut self,
         version: u64,
         id: &str,
         decided: bool,
-        now: bool,
+        urgency: Urgency,
         awaited: Option<(&CredentialInfo, u64)>,
     ) -> Result<(), StepError> {
-        let evidence = if now {
+        let evidence = if urgency == Urgency::Immediate {
             Evidence::new("an operator wanted its end at once")
         } else if decided {
             Evidence::new("its end was decided before, and is done again")
         } else if let Some((new, until)) = awaited {
             let (evidence, is_proven) = self.watch_old_and_new(version, id, new).await?;
-            if !is_proven && self.usage(Some(version)).await?.is_current_read {
-                let unproven = UnprovenCredential { version: new.version, until };
-                self.step(Step::Unproven(unproven)).await?;
-                return Err(StepError::Unproven);
+            if !is_proven {
+                self.postpone_if_current_is_read(version, new, until).await?;
             }
             evidence
         } else {
             self.gather_evidence(Some(version), id).await?
         };
-        self.revoke_version(version, id, now, evidence).await
+        self.revoke_version(version, id, urgency, evidence).await
     }
 
-    /// The evidence about an old credential, and whether somebody has logged in with the `new` one.
+    /// Fails with [`StepError::Unproven`] if a program has read the `new` credential, and is
+    /// therefore expected to log in with it.
+    async fn postpone_if_current_is_read(
+        &self,
+        version: u64,
+        new: &CredentialInfo,
+        deadline_nanos: u64,
+    ) -> Result<(), StepError> {
+        let usage = self.usage(Some(version)).await?;
+        if !usage.is_current_read {
+            return Ok(());
+        }
+        let unproven = UnprovenCredential { version: new.version, until: deadline_nanos };
+        self.step(Step::Unproven(unproven)).await?;
+        Err(StepError::Unproven)
+    }
+
+    /// Returns the evidence about an old credential, and whether the `new` one has had a login.
     async fn watch_old_and_new(
         &mut self,
         version: u64,
@@ -108,6 +154,7 @@ impl<M: Managers, S: Sources> SecretWorker<M, S> {
             evidence.warnings.push(evidence.text.clone());
             evidence.is_unused = true;
         }
+
         let used = self
             .call_source(&UsedRequest {
                 id: id.to_owned(),
@@ -118,22 +165,11 @@ impl<M: Managers, S: Sources> SecretWorker<M, S> {
         if let Some(user) = used.by.iter().find(|user| user.logins > 0) {
             return Err(StepError::Needed(format!("{} still logs in with it", user_name(user))));
         }
-        if !used.exact {
-            evidence.text +=
-                "; the server was only sampled, so a very short login may have been missed";
-        }
-        for reason in &used.unwatched {
-            evidence.text += &format!("; one server was down, and so not watched ({reason})");
-        }
-        if !used.by.is_empty() {
-            let names: Vec<String> = used.by.iter().take(5).map(user_name).collect();
-            let open = format!("the sessions of {} stay open", names.join(", "));
-            evidence.text += &format!("; {open}");
-            evidence.warnings.push(open);
-        }
+        evidence.add_caveats(&used);
         Ok(evidence)
     }
 
+    /// Asks the managers who still needs `version`, without revoking it.
     async fn usage(&self, version: Option<u64>) -> Result<RotateAtSourceReply, ManagerError> {
         let request =
             EndStep { version: version.unwrap_or(0), only_ask: true, ..EndStep::default() };
@@ -144,18 +180,24 @@ impl<M: Managers, S: Sources> SecretWorker<M, S> {
         &self,
         version: u64,
         id: &str,
-        now: bool,
+        urgency: Urgency,
         evidence: Evidence,
     ) -> Result<(), StepError> {
         let Evidence { mut text, mut warnings, is_unused } = evidence;
         // Check again: a program may have read the version during the watch.
         let reply = self
-            .step(Step::End(EndStep { version, now, only_ask: false, unused: is_unused }))
+            .step(Step::End(EndStep {
+                version,
+                now: urgency == Urgency::Immediate,
+                only_ask: false,
+                unused: is_unused,
+            }))
             .await?;
         if !reply.needed_by.is_empty() {
             return Err(StepError::Needed(reply.needed_by));
         }
-        let revoked = self.revoke_at_source(id, parse_run(&reply)?, now).await?;
+
+        let revoked = self.revoke_at_source(id, parse_run(&reply)?, urgency).await?;
         if revoked.closed > 0 {
             text += &format!("; {} sessions were closed", revoked.closed);
         }
@@ -175,7 +217,7 @@ impl<M: Managers, S: Sources> SecretWorker<M, S> {
         evidence: &str,
     ) -> Result<(), StepError> {
         let evidence = Evidence { is_unused: true, ..Evidence::new(evidence) };
-        self.revoke_version(version, id, false, evidence).await
+        self.revoke_version(version, id, Urgency::Normal, evidence).await
     }
 
     pub(super) async fn revoke_again(
@@ -184,7 +226,8 @@ impl<M: Managers, S: Sources> SecretWorker<M, S> {
         id: &str,
         evidence: &str,
     ) -> Result<(), StepError> {
-        if self.revoke_undelivered(id).await? {
+        let was_revoked = self.revoke_undelivered(id).await?;
+        if was_revoked {
             let report = EndedStep { version, evidence: evidence.to_owned(), warnings: Vec::new() };
             self.step(Step::Ended(report)).await?;
         }
@@ -198,7 +241,7 @@ impl<M: Managers, S: Sources> SecretWorker<M, S> {
         if known
             .credentials
             .iter()
-            .any(|credential| credential.id == id && credential.ended_at == 0)
+            .any(|credential| credential.id == id && rules::is_active(credential))
         {
             return Ok(());
         }
@@ -216,7 +259,7 @@ impl<M: Managers, S: Sources> SecretWorker<M, S> {
         if reply.keep.iter().any(|kept| kept == id) {
             return Ok(false);
         }
-        self.revoke_at_source(id, parse_run(&reply)?, false).await?;
+        self.revoke_at_source(id, parse_run(&reply)?, Urgency::Normal).await?;
         Ok(true)
     }
 
@@ -224,12 +267,12 @@ impl<M: Managers, S: Sources> SecretWorker<M, S> {
         &self,
         id: &str,
         run: RunNumber,
-        now: bool,
+        urgency: Urgency,
     ) -> Result<EndAnswer, source::Error> {
         self.call_source(&EndRequest {
             id: id.to_owned(),
             run,
-            now,
+            now: urgency == Urgency::Immediate,
             settings: self.section.settings.clone(),
         })
         .await
