@@ -9,6 +9,8 @@ use std::os::unix::ffi::OsStringExt;
 
 use crate::variable::check_value;
 
+const UTF8_BOM: &[u8] = b"\xef\xbb\xbf";
+
 #[derive(Debug, PartialEq, Eq)]
 pub(crate) struct EnvFileError {
     line: usize,
@@ -23,7 +25,7 @@ impl fmt::Display for EnvFileError {
 
 /// Returns the variables in file order.
 pub(crate) fn parse(file: &[u8]) -> Result<Vec<(OsString, OsString)>, EnvFileError> {
-    let mut rest = file.strip_prefix(b"\xef\xbb\xbf").unwrap_or(file);
+    let mut rest = file.strip_prefix(UTF8_BOM).unwrap_or(file);
     let mut variables = Vec::new();
     loop {
         take_while(&mut rest, |byte| b" \t\n".contains(&byte));
@@ -82,13 +84,20 @@ fn parse_value(rest: &mut &[u8]) -> Result<Vec<u8>, &'static str> {
         let plain = take_while(rest, |byte| {
             !byte.is_ascii_whitespace() && !b"'\"".contains(&byte) && !SPECIAL.contains(&byte)
         });
-        // A shell expands `~` at the start of the value, and after each colon.
-        if plain.split(|byte| *byte == b':').skip(usize::from(!is_start)).any(is_home_directory) {
+        // A shell expands `~` at the start of the value, and after each colon. It expands `~word`
+        // only if that user exists, and a password may start like that.
+        let mut segments = plain.split(|byte| *byte == b':');
+        if !is_start {
+            // The first segment follows a quote.
+            segments.next();
+        }
+        if segments.filter_map(tilde_user).any(|user| user.is_empty() || is_in_etc_passwd(user)) {
             return Err(
                 "the value has a ~ outside quotes, which a shell would replace: write the full path or quote it, or in the template, add | sh",
             );
         }
         value.extend(plain);
+
         match *rest {
             [b'\\', b'\'', after @ ..] => {
                 value.push(b'\'');
@@ -111,15 +120,12 @@ fn parse_value(rest: &mut &[u8]) -> Result<Vec<u8>, &'static str> {
     }
 }
 
-/// Whether `text` is `~` or `~USER`, alone or before a slash. A shell expands `~word` only if that
-/// user exists, and a password may start like that.
-fn is_home_directory(mut text: &[u8]) -> bool {
-    let Some(user) = take_while(&mut text, |byte| byte != b'/').strip_prefix(b"~") else {
-        return false;
-    };
-    if user.is_empty() {
-        return true;
-    }
+/// Returns `USER` for `~USER`, alone or before a slash. It is empty for a plain `~`.
+fn tilde_user(mut text: &[u8]) -> Option<&[u8]> {
+    take_while(&mut text, |byte| byte != b'/').strip_prefix(b"~")
+}
+
+fn is_in_etc_passwd(user: &[u8]) -> bool {
     let users = std::fs::read("/etc/passwd").unwrap_or_default();
     users
         .split(|byte| *byte == b'\n')

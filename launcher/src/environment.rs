@@ -56,10 +56,12 @@ impl Environment {
         if self.is_empty() {
             return Ok(());
         }
+
         // Best effort: without a writable /proc, `comm` stays the executable's name, which is
         // usually the same.
         let _ = std::fs::write("/proc/thread-self/comm", PROGRAM);
         let files = TaskFiles::open(directory);
+
         for file in &self.files {
             let failed = |reason: String| LaunchError(format!("--env-file {file}: {reason}"));
             let content = files.read(file).map_err(failed)?;
@@ -76,6 +78,7 @@ impl Environment {
                 }
             }
         }
+
         for Variable { name, file } in &self.variables {
             if self.is_kept(name.as_ref()) {
                 continue;

@@ -24,7 +24,7 @@ impl Environment {
             let mut parts = entry.splitn(2, |byte| *byte == b'=').map(OsStr::from_bytes);
             let (Some(name), Some(value)) = (parts.next(), parts.next()) else { continue };
             // If a file was rejected, its variable names are unknown, so copy every unset variable.
-            if names.contains(name) || !is_complete && std::env::var_os(name).is_none() {
+            if names.contains(name) || (!is_complete && std::env::var_os(name).is_none()) {
                 command.env(name, value);
             }
         }

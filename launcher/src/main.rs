@@ -13,23 +13,42 @@ use keyhole_launcher::{Environment, PROGRAM};
 const USAGE: &str = "usage: keyhole-launch [--env NAME=FILE]... [--env-file FILE]... [--keep NAME]... \
     [--directory DIR] [--health-check] -- COMMAND [ARG]...";
 
+// The exit codes are those of `env` and `docker run`.
+const EXIT_LAUNCHER_FAILED: u8 = 125;
+const EXIT_CANNOT_EXECUTE: u8 = 126;
+const EXIT_NOT_FOUND: u8 = 127;
+
+/// The parsed command line.
+struct Invocation {
+    environment: Environment,
+    directory: PathBuf,
+    is_health_check: bool,
+    command: Command,
+}
+
 fn main() -> ExitCode {
-    let (code, reason) = match build_command(std::env::args_os().skip(1)) {
-        Err(reason) => (125, reason),
-        Ok(mut command) => {
-            let error = command.exec();
-            let code = if error.kind() == ErrorKind::NotFound { 127 } else { 126 };
-            // In `PGPASSWORD=… psql`, which only a shell understands, a value follows the `=`.
-            let program = command.get_program().to_string_lossy();
-            let name = program.split('=').next().unwrap_or_default();
-            (code, format!("cannot execute {name}: {error}"))
-        }
+    let mut command = match parse_args(std::env::args_os().skip(1)).and_then(apply_environment) {
+        Ok(command) => command,
+        Err(reason) => return report_failure(EXIT_LAUNCHER_FAILED, &reason),
     };
+
+    // `exec` returns only if it fails.
+    let error = command.exec();
+    let code =
+        if error.kind() == ErrorKind::NotFound { EXIT_NOT_FOUND } else { EXIT_CANNOT_EXECUTE };
+    // Without a shell, `PGPASSWORD=secret psql` makes the assignment the program's name. Cut the
+    // name at `=`, so that the message does not reveal the value.
+    let program = command.get_program().to_string_lossy();
+    let name = program.split('=').next().unwrap_or_default();
+    report_failure(code, &format!("cannot execute {name}: {error}"))
+}
+
+fn report_failure(code: u8, reason: &str) -> ExitCode {
     let _ = writeln!(std::io::stderr(), "{PROGRAM}: {reason}");
     ExitCode::from(code)
 }
 
-fn build_command(mut args: impl Iterator<Item = OsString>) -> Result<Command, String> {
+fn parse_args(mut args: impl Iterator<Item = OsString>) -> Result<Invocation, String> {
     let mut environment = Environment::default();
     let mut directory = PathBuf::from("/run/secrets");
     let mut is_health_check = false;
@@ -55,8 +74,15 @@ fn build_command(mut args: impl Iterator<Item = OsString>) -> Result<Command, St
             _ => return Err(USAGE.to_owned()),
         }
     }
+
     let mut command = Command::new(args.next().ok_or("no command follows --")?);
     command.args(args);
+    Ok(Invocation { environment, directory, is_health_check, command })
+}
+
+/// Reads the task's files, and returns the command with its variables set.
+fn apply_environment(invocation: Invocation) -> Result<Command, String> {
+    let Invocation { environment, directory, is_health_check, mut command } = invocation;
     if is_health_check {
         environment.apply_to_health_check(&directory, &mut command);
     } else {
