@@ -82,16 +82,22 @@ unsafe fn wipe_large(block: *mut u8, len: usize) {
         while len - offset >= page {
             let pages = ((len - offset) / page).min(resident.len());
             let start = block.add(offset);
-            if libc::mincore(start.cast(), pages * page, resident.as_mut_ptr()) != 0 {
+            // Sets the lowest bit of one byte for each page that is resident.
+            let result = libc::mincore(start.cast(), pages * page, resident.as_mut_ptr());
+            if result != 0 {
                 break;
             }
             for run in resident[..pages].chunk_by(|a, b| a & 1 == b & 1) {
                 let run_start = block.add(offset);
                 let run_len = run.len() * page;
-                let dropped = run[0] & 1 == 0
-                    && libc::madvise(run_start.cast(), run_len, libc::MADV_DONTNEED) == 0;
-                if !dropped {
+                let is_resident = run[0] & 1 == 1;
+                if is_resident {
                     memsec::memzero(run_start, run_len);
+                } else {
+                    let result = libc::madvise(run_start.cast(), run_len, libc::MADV_DONTNEED);
+                    if result != 0 {
+                        memsec::memzero(run_start, run_len);
+                    }
                 }
                 offset += run_len;
             }

@@ -80,6 +80,7 @@ impl SecretBytes {
         // `File` closes its descriptor when it is dropped. `fd` belongs to the caller, so `File`
         // gets a duplicate.
         let mut file = File::from(fd.try_clone_to_owned()?);
+
         // One byte more than the limit shows that the input is too large.
         let max_len = limit.saturating_add(1);
         let mut secret = Self::zeroed(max_len.min(INITIAL_BUFFER_BYTES))?;
@@ -90,6 +91,7 @@ impl SecretBytes {
             secret = larger;
             read += read_until_full(&mut file, &mut secret.as_mut_slice()[read..])?;
         }
+
         if read > limit {
             let size = count_rest(&mut file, secret.as_mut_slice(), read as u64)?;
             return Err(ReadError::TooLarge { limit, size });
@@ -148,7 +150,7 @@ fn read_until_full(file: &mut File, buffer: &mut [u8]) -> io::Result<usize> {
         match file.read(&mut buffer[filled..]) {
             Ok(0) => break,
             Ok(read) => filled += read,
-            Err(error) if error.kind() == io::ErrorKind::Interrupted => {}
+            Err(error) if error.kind() == io::ErrorKind::Interrupted => continue,
             Err(error) => return Err(error),
         }
     }

@@ -222,9 +222,13 @@ fn secret_fs_type(fd: BorrowedFd<'_>) -> Option<libc::__fsword_t> {
     unsafe {
         let mut filesystem: libc::statfs = std::mem::zeroed();
         let mut file: libc::stat = std::mem::zeroed();
-        let is_page = libc::fstatfs(fd.as_raw_fd(), &raw mut filesystem) == 0
-            && libc::fstat(fd.as_raw_fd(), &raw mut file) == 0
-            && matches!(filesystem.f_type, SECRETMEM_MAGIC | RAMFS_MAGIC)
+        if libc::fstatfs(fd.as_raw_fd(), &raw mut filesystem) != 0 {
+            return None;
+        }
+        if libc::fstat(fd.as_raw_fd(), &raw mut file) != 0 {
+            return None;
+        }
+        let is_page = matches!(filesystem.f_type, SECRETMEM_MAGIC | RAMFS_MAGIC)
             && file.st_size == page_size() as libc::off_t;
         is_page.then_some(filesystem.f_type)
     }

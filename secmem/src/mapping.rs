@@ -48,7 +48,10 @@ const MAX_CACHED: usize = 32;
 static CACHE: [Mutex<Vec<Pages>>; 2] = [Mutex::new(Vec::new()), Mutex::new(Vec::new())];
 
 fn lock_cache(guards: Guards) -> MutexGuard<'static, Vec<Pages>> {
-    CACHE[usize::from(guards == Guards::Both)].lock()
+    match guards {
+        Guards::None => CACHE[0].lock(),
+        Guards::Both => CACHE[1].lock(),
+    }
 }
 
 /// Secret memory, as described in the module header. It deliberately implements neither `Clone` nor

@@ -22,10 +22,12 @@ pub fn peer_groups(socket: BorrowedFd<'_>) -> io::Result<Vec<u32>> {
         let error = io::Error::last_os_error();
         // Also after ERANGE, `bytes` is the size of the whole list.
         groups.resize(bytes as usize / size_of::<libc::gid_t>(), 0);
-        match (result, error.raw_os_error()) {
-            (0, _) => return Ok(groups),
-            (_, Some(libc::ERANGE)) => {}
-            _ => return Err(error),
+        if result == 0 {
+            return Ok(groups);
         }
+        if error.raw_os_error() != Some(libc::ERANGE) {
+            return Err(error);
+        }
+        // The buffer was too small. Retry with the resized one.
     }
 }

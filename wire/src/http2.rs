@@ -91,7 +91,7 @@ impl<S: AsyncRead + Unpin> FirstRead<S> {
             _ => error,
         };
         // The caller may have given up.
-        drop(sender.send(Err(reason)));
+        let _ = sender.send(Err(reason));
         kind.into()
     }
 }
@@ -112,12 +112,12 @@ impl<S: AsyncRead + Unpin> AsyncRead for FirstRead<S> {
         Poll::Ready(match outcome {
             Ok(()) => {
                 let result = if is_eof { Err(io::ErrorKind::UnexpectedEof.into()) } else { Ok(()) };
-                drop(sender.send(result));
+                let _ = sender.send(result);
                 Ok(())
             }
             Err(error) => {
                 let kind = error.kind();
-                drop(sender.send(Err(error)));
+                let _ = sender.send(Err(error));
                 Err(kind.into())
             }
         })

@@ -107,7 +107,8 @@ async fn listen(address: &str) -> TcpListener {
                 return listener;
             }
             Err(error) => {
-                if logged.replace(error.kind()) != Some(error.kind()) {
+                if logged != Some(error.kind()) {
+                    logged = Some(error.kind());
                     tracing::error!(%error, address, "cannot serve metrics; trying again until this address is free");
                 }
                 sleep(RETRY_DELAY).await;

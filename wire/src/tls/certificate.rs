@@ -150,7 +150,7 @@ fn checked_time(unix_seconds: u64) -> Result<Duration, CertificateError> {
 fn random_serial() -> Result<SerialNumber, CertificateError> {
     let mut bytes = [0; 16];
     getrandom::fill(&mut bytes).map_err(CertificateError::Random)?;
-    bytes[0] = bytes[0] & 0x7f | 0x40;
+    bytes[0] = (bytes[0] & 0x7f) | 0x40;
     Ok(SerialNumber::from_slice(&bytes))
 }
 

@@ -164,12 +164,12 @@ async fn establish(
         .connect(name, tcp)
         .await
         .map_err(|error| classify_error(addr, error))?;
-    let exporter = tls
-        .get_ref()
-        .1
+
+    let (_, session) = tls.get_ref();
+    let exporter = session
         .export_keying_material([0; 32], EXPORTER_LABEL, None)
         .map_err(|source| setup_error(addr, source))?;
-    let leaf = tls.get_ref().1.peer_certificates().and_then(<[_]>::first);
+    let leaf = session.peer_certificates().and_then(<[_]>::first);
     let leaf = leaf.map(|leaf| leaf.to_vec()).unwrap_or_default();
     let channel = http2_handshake(addr, tls, timeouts).await?;
     Ok((channel, exporter, leaf))
@@ -190,6 +190,7 @@ async fn dial(addr: &str, timeouts: Timeouts) -> Result<TcpStream, ConnectError>
             TcpStream::connect(candidate).await
         });
     }
+
     while let Some(connected) = attempts.next().await {
         match connected {
             Ok(tcp) => {

@@ -114,7 +114,9 @@ impl Acceptor {
     async fn handle_connection(self, stream: TcpStream, addr: SocketAddr) {
         match timeout(self.limits.handshake_timeout, self.handshake(stream, addr)).await {
             // The send fails if the server has stopped. This does not matter.
-            Ok(Ok(conn)) => drop(self.sender.send(Ok(conn)).await),
+            Ok(Ok(conn)) => {
+                let _ = self.sender.send(Ok(conn)).await;
+            }
             Ok(Err(error)) => debug!(%addr, %error, "a handshake failed"),
             Err(_elapsed) => debug!(%addr, "a handshake took too long"),
         }
@@ -132,10 +134,13 @@ impl Acceptor {
                 return Err(error);
             }
         };
-        let info = PeerInfo::from_connection(stream.get_ref().1, addr)?;
-        let presented = info.presented(stream.get_ref().1);
+
+        let (_, session) = stream.get_ref();
+        let info = PeerInfo::from_connection(session, addr)?;
+        let presented = info.presented(session);
         let registration =
             self.connections.register(presented.clone(), self.limits.max_unauthenticated);
+
         // The trusted CAs may have changed during the handshake. After such a change all open
         // connections are checked, but this connection was not among them yet. So check it here.
         let current_verifier = self.live.client_verifier();
