@@ -41,6 +41,7 @@ pub async fn check(
     } else {
         Vec::new()
     };
+
     let begun = managers.step(name, Step::Begin(Begin { adopt })).await?;
     let run: RunNumber = begun.run.parse()?;
     let make = MakeRequest {
@@ -51,6 +52,7 @@ pub async fn check(
         settings: settings(),
     };
     let created = sources.call(section, &make).await?;
+
     let test = TestRequest { id: created.id, value: created.value, settings: settings() };
     let tested = async {
         sources.call(section, &test).await?;
@@ -62,7 +64,8 @@ pub async fn check(
     let revoked = sources
         .call(section, &EndRequest { id: test.id.clone(), run, now: false, settings: settings() })
         .await;
-    tested.and(revoked)?;
+    tested?;
+    revoked?;
     Ok(CheckReport { id: test.id, warnings })
 }
 
@@ -82,6 +85,7 @@ async fn compare_with_source(
         sources.call(section, &request).await?;
     }
     let listed = sources.call(section, &ListRequest { known: ids, settings }).await?;
+
     let mut problems = listed.problems.clone();
     let mut warnings = Vec::new();
     for difference in rules::differences(&known, &listed) {

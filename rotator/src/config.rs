@@ -21,6 +21,8 @@ const DEFAULT_WATCH_SECS: u64 = 10;
 const MAX_WATCH_SECS: u64 = 20;
 
 const DEFAULT_STORE_INTERVAL: Duration = Duration::from_secs(5 * 60);
+/// A store's id and address are truncated to this length, because the managers store them.
+const MAX_STORE_LABEL_BYTES: usize = 200;
 
 #[derive(Debug, Clone, Default, PartialEq)]
 pub struct RotatorConfig {
@@ -54,7 +56,7 @@ impl StoreSection {
         let path =
             ["path", "item", "namespace"].iter().find_map(|key| self.settings.get(*key)?.as_str());
         let mut text = format!("{} {}", self.source, path.unwrap_or_default());
-        text.truncate(text.floor_char_boundary(200));
+        text.truncate(text.floor_char_boundary(MAX_STORE_LABEL_BYTES));
         text.trim_end().to_owned()
     }
 
@@ -71,7 +73,7 @@ impl StoreSection {
             parts.push(host.split_once('?').map_or(host, |(url, _)| url).trim_end_matches('/'));
         }
         let text = parts.join(" ").replace(char::is_control, "");
-        text[..text.floor_char_boundary(200)].to_owned()
+        text[..text.floor_char_boundary(MAX_STORE_LABEL_BYTES)].to_owned()
     }
 
     fn parse(name: &str, table: Table) -> Result<Self, String> {
@@ -156,6 +158,7 @@ pub fn read(path: &Path) -> Result<RotatorConfig, ConfigError> {
             files.filter(|file| file.extension().is_some_and(|extension| extension == "toml")),
         );
     }
+
     let mut all = RotatorConfig::default();
     for path in paths {
         let file = path.display();
@@ -186,6 +189,7 @@ pub fn parse(text: &str) -> Result<RotatorConfig, String> {
              [SECRET] or [\"PREFIX*\"] above the settings of a section"
         )
     })?;
+
     let mut sections = BTreeMap::new();
     let mut stores = Vec::new();
     for (name, value) in table {

@@ -25,7 +25,8 @@ impl Schedule {
             .map(|at| NaiveTime::parse_from_str(at, "%H:%M"))
             .transpose()
             .map_err(|_| r#"at is not a time of day; write for example "03:00""#)?;
-        if every.is_zero() || at.is_some() && !every.as_nanos().is_multiple_of(DAY.as_nanos()) {
+        let is_whole_days = every.as_nanos().is_multiple_of(DAY.as_nanos());
+        if every.is_zero() || (at.is_some() && !is_whole_days) {
             return Err(
                 r#"every must not be 0, and with at, it must be whole days, such as "30d""#,
             );

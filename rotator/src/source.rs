@@ -130,6 +130,7 @@ async fn call_with_timeout<A: SourceRequest>(
     if let Some(tail) = &paths.stderr_tail {
         append_to_tail(&mut tail.lock(), &output.errors);
     }
+
     if output.answer.len() as u64 > MAX_ANSWER_BYTES {
         return Err(invalid_answer(format!("it is longer than {MAX_ANSWER_BYTES} bytes")));
     }
@@ -141,6 +142,7 @@ async fn call_with_timeout<A: SourceRequest>(
         let kind = if error.is_data() { "a field is missing or wrong" } else { "it is not JSON" };
         invalid_answer(format!("{kind}, line {}, column {}", error.line(), error.column()))
     })?;
+
     // A built-in source's messages are fixed. Redacting them would reveal that a value equals one
     // of their words.
     if !paths.is_built_in(name) {
@@ -225,10 +227,12 @@ async fn run(command_line: Vec<OsString>, verb: Verb, input: &[u8]) -> io::Resul
     let mut child = command.spawn()?;
     let id = child.id().and_then(|id| i32::try_from(id).ok()).and_then(Pid::from_raw);
     let mut group = ProcessGroupGuard(id);
+
     let missing = || io::Error::from(io::ErrorKind::BrokenPipe);
     let mut stdin = child.stdin.take().ok_or_else(missing)?;
     let stdout = child.stdout.take().ok_or_else(missing)?;
     let stderr = child.stderr.take().ok_or_else(missing)?;
+
     let write_input = async {
         // A source that fails early does not read its input. Its exit code is more useful than this
         // error.

@@ -76,13 +76,16 @@ async fn dispatch(
         .read_to_end(&mut request)
         .await
         .map_err(|error| Failure::new(format!("cannot read the question: {error}")))?;
-    match name {
-        _ if stores::NAMES.contains(&name) && verb == Verb::Fetch => {
-            to_json(&stores::fetch(name, &parse_request(&request)?).await?)
+
+    if stores::NAMES.contains(&name) {
+        if verb != Verb::Fetch {
+            return Err(Failure::new(format!(
+                "{name} is a store, and gives many secrets: name its section with a prefix and a star, as in [\"shop.*\"]"
+            )));
         }
-        _ if stores::NAMES.contains(&name) => Err(Failure::new(format!(
-            "{name} is a store, and gives many secrets: name its section with a prefix and a star, as in [\"shop.*\"]"
-        ))),
+        return to_json(&stores::fetch(name, &parse_request(&request)?).await?);
+    }
+    match name {
         "postgres" => dispatch_verb::<Postgres>(verb, &request).await,
         "mysql" => dispatch_verb::<Mysql>(verb, &request).await,
         "redis" => dispatch_verb::<Redis>(verb, &request).await,

@@ -64,7 +64,7 @@ impl ClientProgram {
                 .spawn();
             match spawned {
                 Ok(child) => return Ok(child),
-                Err(error) if error.kind() == io::ErrorKind::NotFound => {}
+                Err(error) if error.kind() == io::ErrorKind::NotFound => continue,
                 Err(error) => {
                     return Err(Failure::new(format!("cannot start {}: {error}", self.names[0])));
                 }

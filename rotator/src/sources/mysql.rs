@@ -272,16 +272,18 @@ impl Mysql {
         if !self.is_mariadb {
             return Ok(Zeroizing::new(format!("IDENTIFIED BY '{}'", password.as_str())));
         }
-        let rules = self.client.query(PASSWORD_POLICY_QUERY).await?.concat();
+
+        let policy = self.client.query(PASSWORD_POLICY_QUERY).await?.concat();
+        let accepts_hash = !policy.starts_with('1');
+        let is_general_log_off = policy.ends_with('0');
         let hash = match plugin {
-            _ if rules.starts_with('1') => None,
-            "mysql_native_password" => Some(password.native()),
-            "ed25519" => Some(password.ed25519()?),
+            "mysql_native_password" if accepts_hash => Some(password.native()),
+            "ed25519" if accepts_hash => Some(password.ed25519()?),
             _ => None,
         };
         Ok(Zeroizing::new(match hash {
             Some(hash) => format!("IDENTIFIED VIA {plugin} USING '{hash}'"),
-            None if may_be_logged || rules.ends_with('0') => {
+            None if may_be_logged || is_general_log_off => {
                 format!("IDENTIFIED VIA {plugin} USING PASSWORD('{}')", password.as_str())
             }
             None => {
@@ -348,6 +350,7 @@ impl Server for Mysql {
         }
         let can_read_statistics = has_privilege(&grants, "SELECT", " ON *.* ")
             || has_privilege(&grants, "SELECT", " ON `performance_schema`.");
+
         let row = client.query(INFO_QUERY).await?.concat();
         let mut columns = row.split('\t');
         let [version, user, read_only, statistics, replicas] =
@@ -355,6 +358,7 @@ impl Server for Mysql {
         let is_mariadb = version.contains("MariaDB");
         let timeout = if is_mariadb { "max_statement_time" } else { "max_execution_time" };
         client.query(&format!("SET SESSION {timeout} = 0;")).await?;
+
         let replicas = replicas.split(',').filter(|host| *host != "NULL");
         let info = ServerInfo {
             administrator: user_name(user),
@@ -377,7 +381,8 @@ impl Server for Mysql {
     }
 
     async fn lock(&mut self) -> Result<(), Failure> {
-        if self.client.query(BEGIN).await? != ["1"] {
+        let lock_reply = self.client.query(BEGIN).await?;
+        if lock_reply != ["1"] {
             return Err(Failure::new("another rotation is changing users: try again"));
         }
         self.client.query(CREATE_TABLES).await.map(drop)
@@ -424,6 +429,7 @@ impl Server for Mysql {
                 change.extend(["\n/*!80014 ALTER USER ", name, " DISCARD OLD PASSWORD */;"]);
             }
         }
+
         let throwaway = Password::random()?;
         let (password, lock) = match login {
             LoginChange::SetPassword(password) => (password, "UNLOCK"),
@@ -520,7 +526,8 @@ SELECT * FROM keyhole.seen;"
         let query = format!(
             "SELECT 1 FROM mysql.user WHERE User = '{role}' AND (Super_priv = 'Y' OR Create_user_priv = 'Y');"
         );
-        Ok(Some(if self.client.query(&query).await?.is_empty() {
+        let admin_accounts = self.client.query(&query).await?;
+        Ok(Some(if admin_accounts.is_empty() {
             OldLogin::RevokedBy(format!("ALTER USER {} ACCOUNT LOCK", unlocked.join(", ")))
         } else {
             OldLogin::Administrator

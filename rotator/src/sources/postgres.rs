@@ -362,7 +362,8 @@ ROLLBACK;",
             &connection_lines(settings, std::slice::from_ref(address), &tls_options(settings)),
             login,
         ));
-        Ok(start(address, &lines, TEST_QUERY).await?.1.join(" "))
+        let (_client, rows) = start(address, &lines, TEST_QUERY).await?;
+        Ok(rows.join(" "))
     }
 }
 

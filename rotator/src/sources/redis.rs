@@ -44,6 +44,8 @@ const SECRET_PATTERN_PREFIX: &str = "~secret:";
 
 /// The most `CLIENT LIST` lines to read in one batch.
 const MAX_BATCH_LINES: usize = 5000;
+/// The most repetitions of `CLIENT LIST` in one batch.
+const MAX_BATCH_SAMPLES: usize = 1000;
 
 pub(super) struct Redis {
     client: ClientProcess,
@@ -84,6 +86,7 @@ async fn connect(
         }
     }
     let arguments: Vec<OsString> = arguments.into_iter().map(OsString::from).collect();
+
     let mut client = ClientProcess::start(&REDIS, &address.to_string(), &arguments, &[])?;
     let command =
         Zeroizing::new(format!("AUTH {} {}", *quoted(&login.user), *quoted(&login.password)));
@@ -407,7 +410,8 @@ impl Server for Redis {
         let samples_in_time =
             usize::try_from(time.as_micros() / self.round_trip.as_micros().max(1))
                 .unwrap_or(usize::MAX);
-        self.sample_sessions(role, max_samples.min(samples_in_time).clamp(1, 1000)).await
+        self.sample_sessions(role, max_samples.min(samples_in_time).clamp(1, MAX_BATCH_SAMPLES))
+            .await
     }
 
     async fn close_sessions(&mut self, role: &str) -> Result<(), Failure> {
@@ -416,7 +420,8 @@ impl Server for Redis {
 
     async fn cluster_nodes(&mut self) -> Result<Vec<ClusterNode>, Failure> {
         // Every user may send HELLO.
-        if !self.client.query("HELLO 2").await?.iter().any(|line| line.ends_with("\"cluster\"")) {
+        let hello = self.client.query("HELLO 2").await?;
+        if !hello.iter().any(|line| line.ends_with("\"cluster\"")) {
             return Ok(Vec::new());
         }
         // For this command, redis-cli does not mark an error as one.

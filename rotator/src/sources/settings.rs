@@ -180,6 +180,7 @@ impl Settings {
         };
         let mut settings: Self =
             serde_json::from_value(settings.into()).map_err(|error| invalid(&error))?;
+
         match settings.host.take() {
             Some(hosts) if settings.hosts.is_empty() => {
                 settings.hosts = parse_addresses(&hosts).map_err(|reason| invalid(&reason))?;
@@ -199,6 +200,7 @@ impl Settings {
         {
             address.port = address.port.or(settings.port);
         }
+
         settings.check_strings()?;
         if settings.roles.len() < 2 || has_duplicates(&settings.roles) {
             return Err(Failure::new(

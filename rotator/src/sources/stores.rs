@@ -25,7 +25,11 @@ pub(super) const NAMES: [&str; 4] = ["vault", "aws", "kubernetes", "sops"];
 /// A page ends after this time, well before the source would be killed.
 const PAGE_TIMEOUT: Duration = Duration::from_secs(15);
 /// An answer is limited to 4 MiB, and Base64 adds a third.
-const MAX_PAGE_BYTES: usize = 5 << 19;
+const MAX_PAGE_BYTES: usize = 2560 << 10;
+/// The allowance for the JSON syntax around a field.
+const FIELD_OVERHEAD_BYTES: usize = 8;
+/// The allowance for the stamp, messages and JSON syntax of an item.
+const ITEM_OVERHEAD_BYTES: usize = 512;
 /// The most that is read from a program or a server at once.
 const MAX_INPUT_BYTES: usize = 256 << 20;
 
@@ -115,14 +119,14 @@ impl<'a> PageBuilder<'a> {
             .fields
             .iter()
             .flatten()
-            .map(|(name, value)| name.len() + value.as_slice().len() + 8);
+            .map(|(name, value)| name.len() + value.as_slice().len() + FIELD_OVERHEAD_BYTES);
         let mut bytes = fields.sum::<usize>();
         if bytes > MAX_PAGE_BYTES {
             item =
                 FetchedItem::failed(&item.name, format!("its fields have {bytes} bytes; split it"));
             bytes = 0;
         }
-        self.bytes += bytes + item.name.len() + 512;
+        self.bytes += bytes + item.name.len() + ITEM_OVERHEAD_BYTES;
         if self.bytes > MAX_PAGE_BYTES && !self.page.items.is_empty() {
             return Err(Stop::Full);
         }

@@ -61,6 +61,7 @@ pub(super) async fn make<S: Server>(request: MakeRequest) -> Result<NewCredentia
     roles::reject_stale_run(&request.run, &roles)?;
     let known = [request.known.as_slice(), &request.keep].concat();
     roles.iter().try_for_each(|role| roles::require_owned(role, &settings, &known))?;
+
     let role = roles::choose(&request, &settings, &roles)?;
     // A session opened with an earlier password may be the attacker's.
     let others: Vec<&String> = settings
@@ -68,6 +69,7 @@ pub(super) async fn make<S: Server>(request: MakeRequest) -> Result<NewCredentia
         .iter()
         .filter(|name| request.now && *name != role && !request.keep.contains(name))
         .collect();
+
     let password = Password::random()?;
     for connected in targets {
         for other in &others {
@@ -82,6 +84,7 @@ pub(super) async fn make<S: Server>(request: MakeRequest) -> Result<NewCredentia
             let _ = close_everywhere(&mut servers, role).await;
         }
     }
+
     let value = secret_value::<S>(&settings, &Login::new(role, &password))?;
     Ok(NewCredential { id: role.clone(), value, expires: None })
 }
@@ -212,6 +215,7 @@ async fn watch(server: &mut impl Server, role: &str, time: Duration) -> Result<U
     for session in server.sessions(role).await? {
         seen.record(session, None);
     }
+
     let deadline = Instant::now() + time;
     while Instant::now() < deadline {
         let time = deadline.saturating_duration_since(Instant::now()).min(WATCH_INTERVAL);
@@ -221,11 +225,11 @@ async fn watch(server: &mut impl Server, role: &str, time: Duration) -> Result<U
             seen.record(session, Some(now));
         }
     }
+
     let sessions = Some(seen.foreign_ids());
     let mut by = seen.into_users();
-    let counted = before
-        .zip(server.login_count(role).await?)
-        .and_then(|(before, after)| after.checked_sub(before));
+    let after = server.login_count(role).await?;
+    let counted = before.zip(after).and_then(|(before, after)| after.checked_sub(before));
     if let Some(logins @ 1..) = counted
         && by.iter().all(|user| user.logins == 0)
     {
@@ -254,11 +258,13 @@ pub(super) async fn end<S: Server>(request: EndRequest) -> Result<EndAnswer, Fai
         }
         connected.server.commit().await?;
     }
+
     let mut answer = EndAnswer::default();
     if request.now {
         wait_for_replicas(&mut servers, &request.id, &mut answer.warnings).await;
         answer.closed = close_everywhere(&mut servers, &request.id).await?;
     }
+
     if request.now || !S::USERS_REPLICATE {
         let risk =
             if S::USERS_REPLICATE { "its sessions stay open" } else { "the password still works" };
@@ -285,7 +291,11 @@ async fn wait_for_replicas<S: Server>(
 ) {
     let deadline = Instant::now() + REPLICATION_TIMEOUT;
     for connected in servers.connected.iter_mut().filter(|server| server.info.is_replica) {
-        while !connected.server.roles().await.is_ok_and(|roles| !is_enabled(&roles, name)) {
+        loop {
+            let roles = connected.server.roles().await;
+            if roles.is_ok_and(|roles| !is_enabled(&roles, name)) {
+                break;
+            }
             if Instant::now() > deadline {
                 warnings.push(format!(
                     "the replica at {} is behind, and still accepts the password",
@@ -355,6 +365,7 @@ pub(super) async fn list<S: Server>(request: ListRequest) -> Result<CredentialLi
             .servers
             .push(active.map(|role| ActiveCredential { id: role.name, run: role.run }).collect());
     }
+
     if let Err(failure) = servers.require_whole_cluster().await {
         listed.problems.push(failure.to_string());
     }

@@ -109,6 +109,7 @@ impl StoreRun {
         let seen: BTreeMap<_, _> =
             known.iter().map(|item| (item.name.as_str(), item.seen)).collect();
         let stamps = self.stamps(&known, section, purpose);
+
         let mut items = self
             .walk
             .next_page(sources, section, stamps)
@@ -118,6 +119,7 @@ impl StoreRun {
         self.secret_count += items.iter().map(|item| item.secrets.len()).sum::<usize>();
         // An item without values has no secret that could keep its stamp.
         items.retain(|item| !item.secrets.is_empty() || seen.contains_key(item.name.as_str()));
+
         for item in items {
             let write = Write {
                 item: Some(v1::StoreItem {
@@ -134,6 +136,7 @@ impl StoreRun {
             };
             self.pending.push((write, item));
         }
+
         let bytes: usize = self.pending.iter().map(|(_, item)| request_bytes(item)).sum();
         if bytes > MAX_BATCH_BYTES || (self.walk.is_done && bytes > 0) {
             self.write_pending(managers).await.map_err(|error| self.reset_after(&error))?;
@@ -161,7 +164,11 @@ impl StoreRun {
         for item in known {
             let other_store = item.store.as_ref().filter(|known| !is_same_store(known, &store));
             let other_address = item.address.as_ref().filter(|known| **known != address);
-            let moved = other_store.zip(Some(&store)).or(other_address.zip(Some(&address)));
+            let moved = match (other_store, other_address) {
+                (Some(from), _) => Some((from, &store)),
+                (None, Some(from)) => Some((from, &address)),
+                (None, None) => None,
+            };
             if let Some((from, to)) = moved
                 && purpose != RunPurpose::Adopt
             {

@@ -42,6 +42,7 @@ pub async fn sync_loop(
         for changed in run.changed.drain(..) {
             log_change(&name, &changed);
         }
+
         let mut status = report.borrow().clone();
         let delay = match result {
             Err(reason) => {
@@ -69,12 +70,7 @@ pub async fn sync_loop(
             }
             Ok(()) => {
                 failures = 0;
-                status.problem = run.problem_summary();
-                status.warnings = run.walk.store_warnings.iter().cloned().collect();
-                status.templates = run.blocking_templates.iter().cloned().collect();
-                if status.problem.is_empty() {
-                    status.last_success = unix_nanos_after(Duration::ZERO);
-                }
+                record_finished_run(&mut status, &run);
                 let warnings = std::mem::take(&mut run).walk.warnings;
                 for warning in &warnings {
                     if !warned.contains(warning) {
@@ -85,12 +81,22 @@ pub async fn sync_loop(
                 section.every
             }
         };
+
         if !status.problem.is_empty() && status.problem != report.borrow().problem {
             tracing::warn!(section = name, "{}", status.problem);
         }
         status.next_at = unix_nanos_after(delay);
         report.send_replace(status);
         tokio::time::sleep(delay).await;
+    }
+}
+
+fn record_finished_run(status: &mut v1::SectionReport, run: &StoreRun) {
+    status.problem = run.problem_summary();
+    status.warnings = run.walk.store_warnings.iter().cloned().collect();
+    status.templates = run.blocking_templates.iter().cloned().collect();
+    if status.problem.is_empty() {
+        status.last_success = unix_nanos_after(Duration::ZERO);
     }
 }
 

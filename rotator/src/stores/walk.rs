@@ -16,6 +16,8 @@ use crate::source::{self, SourcePaths};
 const MAX_WAIT_DELAY: Duration = Duration::from_secs(24 * 60 * 60);
 /// An interactive command gives up after this many throttled pages without progress.
 const MAX_IDLE_PAGES: u32 = 10;
+/// An interactive command gives up if the store asks for a longer delay.
+const MAX_INTERACTIVE_DELAY: Duration = Duration::from_secs(60);
 /// All values of an item travel in one request to a manager.
 const MAX_ITEM_BYTES: usize = 2 << 20;
 /// Names and messages from a store are truncated to this length.
@@ -71,7 +73,7 @@ impl StoreWalk {
     /// Waits as long as the store requested, or fails if that is too long for an interactive
     /// command.
     pub async fn wait_if_throttled(&self) -> Result<(), source::Error> {
-        if self.idle_pages >= MAX_IDLE_PAGES || self.wait > Duration::from_secs(60) {
+        if self.idle_pages >= MAX_IDLE_PAGES || self.wait > MAX_INTERACTIVE_DELAY {
             let reason = format!(
                 "the store limits its requests, and wants a pause of {} s; try again later",
                 self.wait.as_secs()
@@ -105,6 +107,7 @@ impl StoreWalk {
         for text in warnings {
             self.warn_about_store(&text);
         }
+
         let mut named = Vec::new();
         for item in items {
             let name = item.name.clone();
@@ -150,6 +153,7 @@ impl StoreWalk {
         if fields.is_empty() {
             warnings.push("it has no field".to_owned());
         }
+
         let mut secrets = BTreeMap::new();
         for (field, value) in fields {
             let secret = section.name_for(&name, &field);
@@ -177,6 +181,7 @@ impl StoreWalk {
                 ));
             }
         }
+
         self.owners.extend(secrets.keys().map(|secret| (secret.clone(), name.clone())));
         self.warnings.extend(warnings.iter().map(|text| format!("{}: {text}", item_label(&name))));
         Ok(NamedItem { name, stamp, secrets: secrets.into_iter().collect() })

@@ -145,6 +145,7 @@ pub(super) async fn fetch(page: &mut PageBuilder<'_>) -> Result<(), Stop> {
         );
         command
     };
+
     let mut list = command("list-secrets");
     if !path.is_empty() {
         list.arg(format!("--filters={}", json!([{"Key": "name", "Values": [path]}])));
@@ -157,6 +158,7 @@ pub(super) async fn fetch(page: &mut PageBuilder<'_>) -> Result<(), Stop> {
         ))
         .into());
     }
+
     let remaining: Vec<_> =
         listed.into_iter().filter(|(name, _)| page.is_after_cursor(name)).collect();
     for secrets in remaining.chunks(BATCH_SIZE) {

@@ -35,6 +35,7 @@ pub(super) async fn fetch(page: &mut PageBuilder<'_>) -> Result<(), Stop> {
         .map_err(|failure| Failure::new(format!("cannot decrypt {path}: {failure}")))?;
     let items = parse_object(&root)
         .ok_or_else(|| Failure::new(format!("{path} has no keys at its top")))?;
+
     if let Some(name) = manifest_name(&items) {
         // Keyhole 0.3 turned a manifest's top-level keys into items, and services use those names.
         let has_legacy_items = ["data", "stringData"]
@@ -63,6 +64,7 @@ pub(super) async fn fetch(page: &mut PageBuilder<'_>) -> Result<(), Stop> {
             "{path} is a Kubernetes list, which is not decoded; keep each Secret in its own file"
         ));
     }
+
     if selection.is_whole("") {
         let name =
             selection.base_name().trim_start_matches('.').split('.').next().unwrap_or_default();
@@ -98,6 +100,7 @@ impl<'a> SopsFile<'a> {
                 )));
             }
         };
+
         let mut content = Vec::new();
         std::fs::File::open(path)
             .and_then(|file| file.take(MAX_FILE_BYTES + 1).read_to_end(&mut content))
@@ -220,7 +223,8 @@ impl<'a> SopsFile<'a> {
             fields.insert(key, value.unwrap_or_default());
         }
         let mut item = FetchedItem::new(name, self.stamp.clone(), fields);
-        self.add_fields(&mut item, "stringData", section("stringData"), false).await;
+        let is_synced = false;
+        self.add_fields(&mut item, "stringData", section("stringData"), is_synced).await;
         item
     }
 }

@@ -156,8 +156,10 @@ pub(super) async fn fetch(page: &mut PageBuilder<'_>) -> Result<(), Stop> {
     if let Some(namespace) = or_env(namespace, "NAMESPACE") {
         vault.set_header("x-vault-namespace", &namespace)?;
     }
+
     vault.log_in().await?;
     let outcome = vault.fetch(page).await;
+
     let _best_effort = match (&outcome, &vault.login) {
         (Err(Stop::Failed(_)), _) => Ok(()),
         // Each run would otherwise leave a token behind.
