@@ -49,9 +49,9 @@ pub(crate) fn parse(file: &[u8]) -> Result<Vec<(OsString, OsString)>, EnvFileErr
 }
 
 fn take_while<'a>(rest: &mut &'a [u8], predicate: impl Fn(u8) -> bool) -> &'a [u8] {
-    let (taken, after) = rest.split_at(rest.iter().take_while(|byte| predicate(**byte)).count());
+    let (prefix, after) = rest.split_at(rest.iter().take_while(|byte| predicate(**byte)).count());
     *rest = after;
-    taken
+    prefix
 }
 
 fn parse_assignment(rest: &mut &[u8]) -> Result<(OsString, OsString), &'static str> {
@@ -78,9 +78,9 @@ fn parse_value(rest: &mut &[u8]) -> Result<Vec<u8>, &'static str> {
     const SPECIAL: &[u8] = b"$`\\";
     const EXPANSION_ERROR: &str = r"the value has $, ` or \ outside single quotes, which a shell would replace: put it in single quotes, or in the template, add | sh";
     let mut value = Vec::new();
-    let length = rest.len();
+    let initial_len = rest.len();
     loop {
-        let is_start = rest.len() == length;
+        let is_start = rest.len() == initial_len;
         let plain = take_while(rest, |byte| {
             !byte.is_ascii_whitespace() && !b"'\"".contains(&byte) && !SPECIAL.contains(&byte)
         });

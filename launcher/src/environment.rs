@@ -63,9 +63,10 @@ impl Environment {
         let files = TaskFiles::open(directory);
 
         for file in &self.files {
-            let failed = |reason: String| LaunchError(format!("--env-file {file}: {reason}"));
-            let content = files.read(file).map_err(failed)?;
-            let variables = env_file::parse(&content).map_err(|error| failed(error.to_string()))?;
+            let to_error = |reason: String| LaunchError(format!("--env-file {file}: {reason}"));
+            let content = files.read(file).map_err(to_error)?;
+            let variables =
+                env_file::parse(&content).map_err(|error| to_error(error.to_string()))?;
             for (name, value) in variables {
                 if !self.is_kept(&name) {
                     command.env(name, value);
@@ -83,12 +84,12 @@ impl Environment {
             if self.is_kept(name.as_ref()) {
                 continue;
             }
-            let failed = |reason: String| LaunchError(format!("variable {name}: {reason}"));
-            let mut value = files.read(file).map_err(failed)?;
+            let to_error = |reason: String| LaunchError(format!("variable {name}: {reason}"));
+            let mut value = files.read(file).map_err(to_error)?;
             while value.ends_with(b"\n") {
                 value.pop();
             }
-            check_value(name.as_bytes(), &value).map_err(|reason| failed(reason.to_owned()))?;
+            check_value(name.as_bytes(), &value).map_err(|reason| to_error(reason.to_owned()))?;
             command.env(name, OsStr::from_bytes(&value));
         }
         Ok(())

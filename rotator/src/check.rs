@@ -77,8 +77,8 @@ async fn compare_with_source(
     section: &Section,
     adopt: bool,
 ) -> Result<Vec<String>, Box<dyn Error>> {
-    let known = managers.rotation_info(name).await?.unwrap_or_default();
-    let ids: Vec<_> = known.credentials.iter().map(|credential| credential.id.clone()).collect();
+    let info = managers.rotation_info(name).await?.unwrap_or_default();
+    let ids: Vec<_> = info.credentials.iter().map(|credential| credential.id.clone()).collect();
     let settings = section.settings.clone();
     if adopt {
         let request = AdoptRequest { known: ids.clone(), settings: settings.clone() };
@@ -88,7 +88,7 @@ async fn compare_with_source(
 
     let mut problems = listed.problems.clone();
     let mut warnings = Vec::new();
-    for difference in rules::differences(&known, &listed) {
+    for difference in rules::differences(&info, &listed) {
         if matches!(difference, rules::Difference::Unknown { .. }) {
             warnings.push(format!("{difference}; it ends when nobody needs it"));
         } else {

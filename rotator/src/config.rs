@@ -159,22 +159,22 @@ pub fn read(path: &Path) -> Result<RotatorConfig, ConfigError> {
         );
     }
 
-    let mut all = RotatorConfig::default();
+    let mut merged = RotatorConfig::default();
     for path in paths {
         let file = path.display();
         let text = std::fs::read_to_string(&path).map_err(|error| read_error(&path, error))?;
         let config = parse(&text).map_err(|reason| ConfigError(format!("{file}{reason}")))?;
-        let known = all.names();
-        if let Some(name) = config.names().iter().find(|name| known.contains(name)) {
+        let earlier_names = merged.names();
+        if let Some(name) = config.names().iter().find(|name| earlier_names.contains(name)) {
             return Err(ConfigError(format!(
                 "{file}: [{name}] is in another file too; remove one of them"
             )));
         }
-        all.secrets.extend(config.secrets);
-        all.stores.extend(config.stores);
+        merged.secrets.extend(config.secrets);
+        merged.stores.extend(config.stores);
     }
-    mark_conflicts(&mut all.secrets);
-    Ok(all)
+    mark_conflicts(&mut merged.secrets);
+    Ok(merged)
 }
 
 /// Parses one file. An error starts with its location, and is meant to follow the file name.
@@ -213,9 +213,9 @@ pub fn parse(text: &str) -> Result<RotatorConfig, String> {
 }
 
 fn mark_conflicts(sections: &mut BTreeMap<SecretName, Section>) {
-    let all = sections.clone();
+    let snapshot = sections.clone();
     for (name, section) in sections {
-        section.conflict = all.iter().filter(|(other, _)| *other != name).find_map(|(other, theirs)| {
+        section.conflict = snapshot.iter().filter(|(other, _)| *other != name).find_map(|(other, theirs)| {
             let role = section.shared_role(theirs)?;
             Some(format!("[{name}] and [{other}] both have the role {role}: give each section roles of its own"))
         });
@@ -226,8 +226,8 @@ impl Section {
     /// Whether the database's container is stopped. Its bridge then has no carrier, or does not exist (ADR 28).
     pub fn is_paused(&self) -> bool {
         let Some(bridge) = &self.bridge else { return false };
-        getifaddrs().is_ok_and(|mut all| {
-            !all.any(|link| {
+        getifaddrs().is_ok_and(|mut links| {
+            !links.any(|link| {
                 link.interface_name == *bridge && link.flags.contains(InterfaceFlags::IFF_RUNNING)
             })
         })

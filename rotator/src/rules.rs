@@ -45,21 +45,21 @@ pub(crate) fn is_leaked(info: &RotationInfo) -> bool {
     requested_at(info).is_some() && info.now
 }
 
-/// The steps that are due, most urgent first. `known` is the managers' record of the secret, or
+/// The steps that are due, most urgent first. `info` is the managers' record of the secret, or
 /// `None` before its first credential. Times are Unix nanoseconds.
 pub fn due_steps(
     name: &str,
     schedule: Option<Schedule>,
-    known: Option<&RotationInfo>,
-    now: u64,
+    info: Option<&RotationInfo>,
+    now_nanos: u64,
 ) -> Vec<DueStep> {
-    let Some(known) = known else {
+    let Some(info) = info else {
         return vec![DueStep::Create];
     };
-    let leaked = is_leaked(known);
+    let leaked = is_leaked(info);
     let mut steps = Vec::new();
-    for credential in &known.credentials {
-        if is_active(credential) && credential.version != known.current {
+    for credential in &info.credentials {
+        if is_active(credential) && credential.version != info.current {
             steps.push(DueStep::Revoke {
                 version: credential.version,
                 id: credential.id.clone(),
@@ -68,30 +68,34 @@ pub fn due_steps(
             });
         }
     }
-    if is_rotation_due(name, schedule, known, now) {
+    if is_rotation_due(name, schedule, info, now_nanos) {
         // This comes last: after a leak, an older credential may have to be revoked to free a role.
         steps.push(DueStep::Create);
     }
     steps
 }
 
-fn is_rotation_due(name: &str, schedule: Option<Schedule>, known: &RotationInfo, now: u64) -> bool {
-    let next = schedule.map(|schedule| schedule.next(name, known.made_at, now));
-    requested_at(known).is_some() || known.restored || next.is_some_and(|next| next <= now)
+fn is_rotation_due(
+    name: &str,
+    schedule: Option<Schedule>,
+    info: &RotationInfo,
+    now_nanos: u64,
+) -> bool {
+    let next = schedule.map(|schedule| schedule.next(name, info.made_at, now_nanos));
+    requested_at(info).is_some() || info.restored || next.is_some_and(|next| next <= now_nanos)
 }
 
 /// While revocations must wait for a login with the current credential, returns that credential and
 /// the deadline.
 pub fn awaited_login(
-    known: &RotationInfo,
+    info: &RotationInfo,
     end_after: Option<Duration>,
-    now: u64,
+    now_nanos: u64,
 ) -> Option<(&CredentialInfo, u64)> {
-    let current =
-        known.credentials.iter().find(|credential| credential.version == known.current)?;
+    let current = info.credentials.iter().find(|credential| credential.version == info.current)?;
     let timeout = end_after.map_or(PROOF_TIMEOUT, |time| time.min(PROOF_TIMEOUT));
-    let until = known.made_at.saturating_add(nanos(timeout));
-    (now < until).then_some((current, until))
+    let deadline_nanos = info.made_at.saturating_add(nanos(timeout));
+    (now_nanos < deadline_nanos).then_some((current, deadline_nanos))
 }
 
 /// A way in which a source differs from what the managers know.
@@ -129,12 +133,12 @@ impl std::fmt::Display for Difference {
 
 /// Compares the source's active credentials with the managers' record. Differences that lead to a
 /// revocation come first, because they free a role.
-pub fn differences(known: &RotationInfo, listed: &CredentialList) -> Vec<Difference> {
+pub fn differences(info: &RotationInfo, listed: &CredentialList) -> Vec<Difference> {
     // A value that an operator has set may use any of the roles.
-    if !known.credentials.iter().any(|credential| credential.version == known.current) {
+    if !info.credentials.iter().any(|credential| credential.version == info.current) {
         return Vec::new();
     }
-    let newest = if known.restored { None } else { known.run.parse::<RunNumber>().ok() };
+    let newest = if info.restored { None } else { info.run.parse::<RunNumber>().ok() };
     // After a restore of the cluster, a program may have a password that its managers have never seen.
     let is_same_incarnation = |copy: &ActiveCredential| {
         copy.run
@@ -143,39 +147,39 @@ pub fn differences(known: &RotationInfo, listed: &CredentialList) -> Vec<Differe
             .is_some_and(|(run, newest)| run.is_same_incarnation(newest))
     };
 
-    let mut found = Vec::new();
+    let mut differences = Vec::new();
     for credential in
-        known.credentials.iter().filter(|credential| is_active(credential) && !credential.ending)
+        info.credentials.iter().filter(|credential| is_active(credential) && !credential.ending)
     {
         let copies: Vec<_> =
             listed.servers.iter().flatten().filter(|copy| copy.id == credential.id).collect();
         let matching = copies.iter().filter(|copy| password_matches(copy, credential)).count();
         let id = credential.id.clone();
-        if credential.version == known.current && matching < listed.servers.len() {
-            found.push(Difference::Refused { version: credential.version, id });
-        } else if credential.version != known.current
+        if credential.version == info.current && matching < listed.servers.len() {
+            differences.push(Difference::Refused { version: credential.version, id });
+        } else if credential.version != info.current
             && matching == 0
             && copies.into_iter().all(is_same_incarnation)
         {
-            found.push(Difference::Lost { version: credential.version, id });
+            differences.push(Difference::Lost { version: credential.version, id });
         }
     }
 
     // The reverse check: logins at the source that the managers do not consider active.
     for copy in listed.servers.iter().flatten() {
         let id = copy.id.clone();
-        match known.credentials.iter().rfind(|credential| credential.id == id) {
+        match info.credentials.iter().rfind(|credential| credential.id == id) {
             Some(credential) if is_active(credential) => {}
             Some(credential) if is_same_incarnation(copy) && copy.run < newest => {
-                found.push(Difference::Revived { version: credential.version, id });
+                differences.push(Difference::Revived { version: credential.version, id });
             }
-            _ => found.push(Difference::Unknown { id }),
+            _ => differences.push(Difference::Unknown { id }),
         }
     }
 
-    found.sort();
-    found.dedup();
-    found
+    differences.sort();
+    differences.dedup();
+    differences
 }
 
 /// Whether the run that last changed the role could be the one that created `credential`.

@@ -38,13 +38,13 @@ pub async fn run<M: Managers, S: Sources>(
             Ok(rotations) => {
                 last_error = None;
                 for mut worker in std::mem::take(&mut idle) {
-                    let known = rotations
+                    let info = rotations
                         .iter()
                         .find(|rotation| rotation.name == worker.name().as_str())
                         .cloned();
-                    worker.reset_backoff_on_new_request(known.as_ref());
+                    worker.reset_backoff_on_new_request(info.as_ref());
                     if worker.is_pass_due() {
-                        passes.spawn(async move { (worker.run_pass(known).await, worker) });
+                        passes.spawn(async move { (worker.run_pass(info).await, worker) });
                     } else {
                         idle.push(worker);
                     }

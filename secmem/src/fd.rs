@@ -180,11 +180,11 @@ impl Page {
         let start = unsafe {
             libc::mmap(ptr::null_mut(), page_size(), prot, libc::MAP_SHARED, fd.as_raw_fd(), 0)
         };
-        let failed = |call| SecretFdError::Io { call, source: io::Error::last_os_error() };
+        let to_error = |call| SecretFdError::Io { call, source: io::Error::last_os_error() };
         if start == libc::MAP_FAILED {
-            return Err(failed("mmap"));
+            return Err(to_error("mmap"));
         }
-        let start = NonNull::new(start.cast()).ok_or_else(|| failed("mmap"))?;
+        let start = NonNull::new(start.cast()).ok_or_else(|| to_error("mmap"))?;
         let page = Self { start };
         let advise = |advice| {
             // SAFETY: the range is the mapping just made, and the two advices below change no content.

@@ -198,11 +198,11 @@ fn map_anonymous(len: usize) -> Result<NonNull<u8>, LockError> {
             0,
         )
     };
-    let failed = || LockError::Map { len, call: "mmap", source: io::Error::last_os_error() };
+    let to_error = || LockError::Map { len, call: "mmap", source: io::Error::last_os_error() };
     if base == libc::MAP_FAILED {
-        return Err(failed());
+        return Err(to_error());
     }
-    NonNull::new(base.cast()).ok_or_else(failed)
+    NonNull::new(base.cast()).ok_or_else(to_error)
 }
 
 /// The size of a memory page, in bytes.

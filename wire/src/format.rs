@@ -29,9 +29,9 @@ pub fn check(request: Request<()>) -> Result<Request<()>, Status> {
     let Some(text) = user_agent_field(request.metadata(), "format/") else { return Ok(request) };
     match text.parse::<u32>() {
         Ok(0) | Err(_) => {
-            let shown: String = text.chars().take(VERSION_LIMIT).collect();
+            let excerpt: String = text.chars().take(VERSION_LIMIT).collect();
             Err(Status::invalid_argument(format!(
-                "the request names the format {shown:?}, which is not a whole number from 1 up"
+                "the request names the format {excerpt:?}, which is not a whole number from 1 up"
             )))
         }
         Ok(format) if format > FORMAT => Err(Status::failed_precondition(format!(

@@ -29,13 +29,13 @@ pub enum ListenerError {
 
 /// Creates a socket with mode 0600 at `path`, and the directories above it, and listens on it.
 pub fn listen(path: &Path) -> Result<UnixListener, ListenerError> {
-    let failed = |source| ListenerError::System { path: path.to_owned(), source };
+    let to_error = |source| ListenerError::System { path: path.to_owned(), source };
     if let Some(dir) = path.parent() {
         let mut builder = std::fs::DirBuilder::new();
-        builder.recursive(true).mode(0o755).create(dir).map_err(failed)?;
+        builder.recursive(true).mode(0o755).create(dir).map_err(to_error)?;
     }
     remove_stale(path)?;
-    bind_private(path).map_err(failed)
+    bind_private(path).map_err(to_error)
 }
 
 fn bind_private(path: &Path) -> io::Result<UnixListener> {
@@ -51,10 +51,10 @@ fn bind_private(path: &Path) -> io::Result<UnixListener> {
 /// Removes the socket of a process that has exited. It is an error if a process still listens
 /// there, or if the file is not a socket.
 fn remove_stale(path: &Path) -> Result<(), ListenerError> {
-    let failed = |source| ListenerError::System { path: path.to_owned(), source };
+    let to_error = |source| ListenerError::System { path: path.to_owned(), source };
     match std::fs::symlink_metadata(path) {
         Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(()),
-        Err(error) => return Err(failed(error)),
+        Err(error) => return Err(to_error(error)),
         Ok(metadata) if !metadata.file_type().is_socket() => {
             return Err(ListenerError::NotASocket { path: path.to_owned() });
         }
@@ -64,8 +64,8 @@ fn remove_stale(path: &Path) -> Result<(), ListenerError> {
         Ok(_) => Err(ListenerError::InUse { path: path.to_owned() }),
         // Nobody listens, so the process that made the socket is gone.
         Err(error) if error.kind() == io::ErrorKind::ConnectionRefused => {
-            std::fs::remove_file(path).map_err(failed)
+            std::fs::remove_file(path).map_err(to_error)
         }
-        Err(error) => Err(failed(error)),
+        Err(error) => Err(to_error(error)),
     }
 }

@@ -317,8 +317,8 @@ impl Server for Redis {
     ) -> Result<(Self, ServerInfo), Failure> {
         let admin = read_admin_login(settings)?;
         let address = match admin.address {
-            Some(own) if settings.is_only_host(address) => {
-                Address { port: own.port.or(address.port), ..own }
+            Some(admin_address) if settings.is_only_host(address) => {
+                Address { port: admin_address.port.or(address.port), ..admin_address }
             }
             _ => address.clone(),
         };

@@ -89,12 +89,12 @@ pub(super) fn choose<'a>(
             return Ok(name);
         }
     }
-    let all = settings.roles.join(" and ");
+    let role_names = settings.roles.join(" and ");
     if settings.roles.iter().any(|name| request.keep.contains(name)) {
-        return Err(Failure::new(format!("{NONE_FREE}: {all} are in use")));
+        return Err(Failure::new(format!("{NONE_FREE}: {role_names} are in use")));
     }
     Err(Failure::new(format!(
-        "{NONE_FREE}: {all} can log in with passwords that Keyhole does not know; end the login of one that \
+        "{NONE_FREE}: {role_names} can log in with passwords that Keyhole does not know; end the login of one that \
          nobody uses"
     )))
 }

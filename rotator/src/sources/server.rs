@@ -284,14 +284,15 @@ impl<S: Server> Servers<S> {
     /// The replicas' addresses, if there are more replicas than the settings list. A server does
     /// not know at which address clients reach its replicas, so only the counts can be compared.
     pub(super) fn unlisted_replicas(&self) -> Option<String> {
-        let all: Vec<&str> = self
+        let replicas: Vec<&str> = self
             .connected
             .iter()
             .flat_map(|server| &server.info.replicas)
             .map(String::as_str)
             .collect();
-        let listed = self.connected.iter().filter(|server| server.info.is_replica).count()
+        let listed_count = self.connected.iter().filter(|server| server.info.is_replica).count()
             + self.failed.len();
-        (all.len() > listed).then(|| Vec::from_iter(BTreeSet::from_iter(all)).join(", "))
+        (replicas.len() > listed_count)
+            .then(|| Vec::from_iter(BTreeSet::from_iter(replicas)).join(", "))
     }
 }

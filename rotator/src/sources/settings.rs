@@ -251,11 +251,11 @@ impl Settings {
     }
 
     /// The applications' address for one of [`Self::servers`].
-    pub(super) fn public_address<'a>(&'a self, own: &'a Address) -> &'a Address {
+    pub(super) fn public_address<'a>(&'a self, rotator_address: &'a Address) -> &'a Address {
         self.own_hosts
             .iter()
-            .position(|host| host == own)
-            .map_or(own, |position| &self.hosts[position])
+            .position(|host| host == rotator_address)
+            .map_or(rotator_address, |position| &self.hosts[position])
     }
 
     pub(super) fn has_tls(&self) -> bool {

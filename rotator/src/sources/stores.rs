@@ -171,30 +171,30 @@ async fn run_json<T: DeserializeOwned>(command: &mut Command, input: &[u8]) -> R
 
 async fn run_command(command: &mut Command, input: &[u8]) -> Result<Vec<u8>, Failure> {
     let program = command.as_std().get_program().display().to_string();
-    let failed =
+    let run_error =
         |error| Failure::new(format!("cannot run {program}: {error}; install it on this machine"));
     command.stdin(Stdio::piped()).stdout(Stdio::piped()).stderr(Stdio::piped()).kill_on_drop(true);
-    let mut child = command.spawn().map_err(failed)?;
+    let mut child = command.spawn().map_err(run_error)?;
     let (Some(mut stdin), Some(stdout), Some(stderr)) =
         (child.stdin.take(), child.stdout.take(), child.stderr.take())
     else {
-        return Err(failed(std::io::ErrorKind::BrokenPipe.into()));
+        return Err(run_error(std::io::ErrorKind::BrokenPipe.into()));
     };
     let mut output = Vec::new();
     let write = async move { stdin.write_all(input).await };
     let read = async { stdout.take(MAX_INPUT_BYTES as u64).read_to_end(&mut output).await };
     // A failing program may not read its input. Its own error is more useful than the broken pipe.
     let (_, read, errors) = tokio::join!(write, read, read_tail(stderr));
-    if read.map_err(failed)? == MAX_INPUT_BYTES {
+    if read.map_err(run_error)? == MAX_INPUT_BYTES {
         return Err(Failure::new(format!(
             "{program} prints more than {} MiB; choose fewer secrets",
             MAX_INPUT_BYTES >> 20
         )));
     }
-    let status = child.wait().await.map_err(failed)?;
+    let status = child.wait().await.map_err(run_error)?;
     if !status.success() {
         let context = format!("{program} failed ({status})");
-        return Err(Failure::diagnose(context, &errors.map_err(failed)?));
+        return Err(Failure::diagnose(context, &errors.map_err(run_error)?));
     }
     Ok(output)
 }

@@ -41,12 +41,12 @@ fn parse_settings<S: Server>(given: contract::Settings) -> Result<Settings, Fail
 async fn lock<S: Server>(
     servers: &mut [&mut ConnectedServer<S>],
 ) -> Result<Vec<Vec<Role>>, Failure> {
-    let mut all = Vec::new();
+    let mut roles_by_server = Vec::new();
     for connected in servers {
         connected.server.lock().await?;
-        all.push(connected.server.roles().await?);
+        roles_by_server.push(connected.server.roles().await?);
     }
-    Ok(all)
+    Ok(roles_by_server)
 }
 
 pub(super) async fn make<S: Server>(request: MakeRequest) -> Result<NewCredential, Failure> {
@@ -64,7 +64,7 @@ pub(super) async fn make<S: Server>(request: MakeRequest) -> Result<NewCredentia
 
     let role = roles::choose(&request, &settings, &roles)?;
     // A session opened with an earlier password may be the attacker's.
-    let others: Vec<&String> = settings
+    let roles_to_revoke: Vec<&String> = settings
         .roles
         .iter()
         .filter(|name| request.now && *name != role && !request.keep.contains(name))
@@ -72,14 +72,14 @@ pub(super) async fn make<S: Server>(request: MakeRequest) -> Result<NewCredentia
 
     let password = Password::random()?;
     for connected in targets {
-        for other in &others {
+        for other in &roles_to_revoke {
             connected.server.change(other, &request.run, LoginChange::Revoke).await?;
         }
         connected.server.change(role, &request.run, LoginChange::SetPassword(&password)).await?;
         connected.server.commit().await?;
     }
     if request.now {
-        for role in others.into_iter().chain([role]) {
+        for role in roles_to_revoke.into_iter().chain([role]) {
             // A failure is reported later, when the leaked credential is revoked.
             let _ = close_everywhere(&mut servers, role).await;
         }
@@ -109,10 +109,10 @@ pub(super) async fn test<S: Server>(request: TestRequest) -> Result<EmptyAnswer,
     let any_succeeded = outcomes.iter().any(Result::is_ok);
     for outcome in outcomes {
         match outcome {
-            Ok(seen) if seen == request.id => {}
-            Ok(seen) => {
+            Ok(user) if user == request.id => {}
+            Ok(user) => {
                 return Err(Failure::new(format!(
-                    "the value logs in as {seen}, not as {}",
+                    "the value logs in as {user}, not as {}",
                     request.id
                 )));
             }
@@ -137,7 +137,7 @@ async fn log_in<S: Server>(
     let mut delay = Duration::from_millis(200);
     loop {
         let failure = match S::log_in(settings, address, login).await {
-            Ok(seen) => return Ok(seen),
+            Ok(user) => return Ok(user),
             Err(failure) => failure,
         };
         let reachability = probe::<S>(address).await;
@@ -197,14 +197,14 @@ pub(super) async fn used<S: Server>(request: UsedRequest) -> Result<UsedBy, Fail
         )));
     }
     let time = Duration::from_secs(request.watch);
-    let all = try_join_all(
+    let usages = try_join_all(
         connected.iter_mut().map(|connected| watch(&mut connected.server, &request.id, time)),
     )
     .await?;
     Ok(UsedBy {
-        exact: all.iter().all(|used| used.exact),
-        sessions: Some(all.iter().flat_map(|used| &used.sessions).flatten().cloned().collect()),
-        by: all.into_iter().flat_map(|used| used.by).collect(),
+        exact: usages.iter().all(|used| used.exact),
+        sessions: Some(usages.iter().flat_map(|used| &used.sessions).flatten().cloned().collect()),
+        by: usages.into_iter().flat_map(|used| used.by).collect(),
         unwatched: failed.into_iter().map(|failed| failed.failure.to_string()).collect(),
     })
 }
@@ -408,12 +408,12 @@ pub(super) async fn adopt<S: Server>(request: AdoptRequest) -> Result<EmptyAnswe
 struct SeenSessions(BTreeMap<String, (Session, Option<u64>)>);
 
 impl SeenSessions {
-    /// `now` is `None` for sessions that predate the watch.
-    fn record(&mut self, session: Session, now: Option<u64>) {
+    /// `seen_at_secs` is `None` for sessions that predate the watch.
+    fn record(&mut self, session: Session, seen_at_secs: Option<u64>) {
         let program = session.program.clone();
-        let (known, _) = self.0.entry(session.id.clone()).or_insert((session, now));
-        if known.program == OWN_PROGRAM {
-            known.program = program;
+        let (recorded, _) = self.0.entry(session.id.clone()).or_insert((session, seen_at_secs));
+        if recorded.program == OWN_PROGRAM {
+            recorded.program = program;
         }
     }
 
@@ -426,7 +426,7 @@ impl SeenSessions {
 
     fn into_users(self) -> Vec<CredentialUser> {
         let mut by = BTreeMap::<(String, String), CredentialUser>::new();
-        for (session, new) in self.0.into_values() {
+        for (session, seen_at_secs) in self.0.into_values() {
             let key = (session.from.clone(), session.program.clone());
             let user = by.entry(key).or_insert_with(|| CredentialUser {
                 from: session.from,
@@ -434,8 +434,8 @@ impl SeenSessions {
                 logins: 0,
                 last: None,
             });
-            user.logins += u64::from(new.is_some());
-            user.last = user.last.max(session.since.or(new));
+            user.logins += u64::from(seen_at_secs.is_some());
+            user.last = user.last.max(session.since.or(seen_at_secs));
         }
         by.into_values().collect()
     }

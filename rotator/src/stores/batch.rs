@@ -44,10 +44,10 @@ impl Batches {
 
     /// Retries a rejected batch in two halves. Only the managers know how large its rendered
     /// templates are.
-    pub fn split(&mut self, refused: Range<usize>) {
-        let middle = refused.start.midpoint(refused.end);
-        self.0.push_front(middle..refused.end);
-        self.0.push_front(refused.start..middle);
+    pub fn split(&mut self, batch: Range<usize>) {
+        let middle = batch.start.midpoint(batch.end);
+        self.0.push_front(middle..batch.end);
+        self.0.push_front(batch.start..middle);
     }
 }
 

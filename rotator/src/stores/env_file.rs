@@ -60,13 +60,13 @@ pub fn parse(bytes: &[u8], dialect: EnvDialect) -> Result<Vec<EnvVariable>, EnvF
         line += rest[..rest.len() - after.len()].matches('\n').count();
         rest = after;
     }
-    Ok(variables.all)
+    Ok(variables.in_order)
 }
 
 /// The variables parsed so far.
 #[derive(Default)]
 struct Variables<'a> {
-    all: Vec<EnvVariable>,
+    in_order: Vec<EnvVariable>,
     positions: BTreeMap<&'a str, usize>,
     expanded_bytes: usize,
 }
@@ -79,12 +79,12 @@ impl<'a> Variables<'a> {
         raw: &UnexpandedValue<'_>,
         dialect: EnvDialect,
     ) -> Result<(), String> {
-        let (value, doubt) = self.evaluate(raw, dialect)?;
-        let variable = EnvVariable { line, name: name.to_owned(), value, caveat: doubt };
-        match self.positions.get(name).map(|position| &mut self.all[*position]) {
+        let (value, caveat) = self.evaluate(raw, dialect)?;
+        let variable = EnvVariable { line, name: name.to_owned(), value, caveat };
+        match self.positions.get(name).map(|position| &mut self.in_order[*position]) {
             None => {
-                self.positions.insert(name, self.all.len());
-                self.all.push(variable);
+                self.positions.insert(name, self.in_order.len());
+                self.in_order.push(variable);
             }
             Some(first) if first.value == variable.value || dialect == EnvDialect::Literal => {
                 *first = variable
@@ -105,27 +105,27 @@ impl<'a> Variables<'a> {
         dialect: EnvDialect,
     ) -> Result<(FieldValue, Option<&'static str>), String> {
         let pieces = raw.pieces();
-        let mut doubt = match (raw.caveat(), dialect) {
+        let mut caveat = match (raw.caveat(), dialect) {
             // Omit the name: if the previous line lost its quotes, the name is part of a value.
-            (Some(Caveat::Ambiguous(what)), EnvDialect::Common) => {
+            (Some(Caveat::Ambiguous(syntax)), EnvDialect::Common) => {
                 return Err(format!(
-                    "the value has {what}, which programs read in different ways; put it in single quotes, or take each value as it is written with --literal"
+                    "the value has {syntax}, which programs read in different ways; put it in single quotes, or take each value as it is written with --literal"
                 ));
             }
-            (Some(Caveat::Ambiguous(what)), EnvDialect::Literal) => {
-                return Ok((FieldValue::new(raw.text), Some(what)));
+            (Some(Caveat::Ambiguous(syntax)), EnvDialect::Literal) => {
+                return Ok((FieldValue::new(raw.text), Some(syntax)));
             }
             (_, EnvDialect::Literal) if pieces.len() > 1 => {
                 return Ok((FieldValue::new(raw.text), Some("a reference")));
             }
-            (Some(Caveat::Misread(what)), _) => Some(what),
+            (Some(Caveat::Misread(syntax)), _) => Some(syntax),
             (None, _) => None,
         };
         let mut value = Zeroizing::new(Vec::new());
         for (text, reference) in pieces {
             value.extend(raw.unescape(text).as_bytes());
             let Some(name) = reference else { continue };
-            let earlier = self.positions.get(name).map(|position| &self.all[*position]).ok_or(
+            let earlier = self.positions.get(name).map(|position| &self.in_order[*position]).ok_or(
                 "the value refers to a variable that no earlier line sets; set that first, or put the value in single quotes if it is plain text",
             )?;
             self.expanded_bytes += earlier.value.as_slice().len();
@@ -136,11 +136,11 @@ impl<'a> Variables<'a> {
                 ));
             }
             if earlier.caveat.is_some() {
-                doubt = Some("a reference to a doubtful value");
+                caveat = Some("a reference to a doubtful value");
             }
             value.extend(earlier.value.as_slice());
         }
-        Ok((FieldValue::new(value.as_slice()), doubt))
+        Ok((FieldValue::new(value.as_slice()), caveat))
     }
 }
 

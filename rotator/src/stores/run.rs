@@ -66,7 +66,7 @@ pub struct StoreRun {
     /// In a check, the secrets that each item would no longer have.
     planned_removals: BTreeMap<String, Vec<String>>,
     /// How many commands have replaced values.
-    commands: usize,
+    command_count: usize,
     pub(super) lost_race: bool,
     /// Restricts the run to these items, unless it is empty.
     only: Vec<String>,
@@ -104,11 +104,13 @@ impl StoreRun {
         section: &StoreSection,
         purpose: RunPurpose,
     ) -> Result<(), String> {
-        let known = managers.known_items(&section.name).await.map_err(|error| error.to_string())?;
-        self.expected.get_or_insert_with(|| known.iter().map(|item| item.name.clone()).collect());
+        let known_items =
+            managers.known_items(&section.name).await.map_err(|error| error.to_string())?;
+        self.expected
+            .get_or_insert_with(|| known_items.iter().map(|item| item.name.clone()).collect());
         let seen: BTreeMap<_, _> =
-            known.iter().map(|item| (item.name.as_str(), item.seen)).collect();
-        let stamps = self.stamps(&known, section, purpose);
+            known_items.iter().map(|item| (item.name.as_str(), item.seen)).collect();
+        let stamps = self.stamps(&known_items, section, purpose);
 
         let mut items = self
             .walk
@@ -142,11 +144,11 @@ impl StoreRun {
             self.write_pending(managers).await.map_err(|error| self.reset_after(&error))?;
         }
         if self.walk.is_done {
-            let known = managers
+            let known_items = managers
                 .known_items(&section.name)
                 .await
                 .map_err(|error| self.reset_after(&error))?;
-            self.report_deleted(&known);
+            self.report_deleted(&known_items);
         }
         Ok(())
     }
@@ -154,14 +156,14 @@ impl StoreRun {
     /// The stamps to send to the source. An empty stamp forces the item to be fetched.
     fn stamps(
         &mut self,
-        known: &[v1::KnownItem],
+        known_items: &[v1::KnownItem],
         section: &StoreSection,
         purpose: RunPurpose,
     ) -> BTreeMap<String, String> {
         let store = section.store_id();
         let address = section.address();
         let mut stamps = BTreeMap::new();
-        for item in known {
+        for item in known_items {
             let other_store = item.store.as_ref().filter(|known| !is_same_store(known, &store));
             let other_address = item.address.as_ref().filter(|known| **known != address);
             let moved = match (other_store, other_address) {
@@ -212,8 +214,8 @@ impl StoreRun {
     fn record_reply(&mut self, reply: v1::FollowStoreReply, split_warning: &str) {
         // A newly created secret does not count, because no task uses it yet.
         if reply.changed.iter().any(|secret| secret.version > 1) {
-            self.commands += 1;
-            if self.commands == 2 {
+            self.command_count += 1;
+            if self.command_count == 2 {
                 self.walk.warn_about_store(split_warning);
             }
         }
@@ -231,9 +233,9 @@ impl StoreRun {
         error.to_string()
     }
 
-    fn report_deleted(&mut self, known: &[v1::KnownItem]) {
-        for v1::KnownItem { name, gone, .. } in known {
-            let was_expected = self.expected.as_ref().is_some_and(|all| all.contains(name));
+    fn report_deleted(&mut self, known_items: &[v1::KnownItem]) {
+        for v1::KnownItem { name, gone, .. } in known_items {
+            let was_expected = self.expected.as_ref().is_some_and(|names| names.contains(name));
             if was_expected && !self.walk.found.contains(name) {
                 self.walk.problems.push(format!(
                     "{} is gone from the store, and its secrets keep their values",

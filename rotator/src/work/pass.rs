@@ -27,10 +27,10 @@ const FIRST_PASS_DELAY: Duration = Duration::from_secs(1);
 const MAX_PASS_DELAY: Duration = Duration::from_secs(30);
 /// The backoff between attempts to create a credential. After a leak, it is capped at
 /// [`MAX_PASS_DELAY`].
-const FIRST_RETRY_DELAY: Duration = Duration::from_secs(2);
-const MAX_RETRY_DELAY: Duration = Duration::from_secs(600);
+const FIRST_CREATE_DELAY: Duration = Duration::from_secs(2);
+const MAX_CREATE_DELAY: Duration = Duration::from_secs(600);
 /// Two rotators may see different problems. Each repeats its own only after this time.
-const REPEAT_DELAY: Duration = Duration::from_secs(600);
+const REPORT_REPEAT_DELAY: Duration = Duration::from_secs(600);
 /// A superseded run gives the other rotator this multiple of its own duration to finish.
 const YIELD_FACTOR: u32 = 4;
 
@@ -59,7 +59,7 @@ pub(super) struct SecretWorker<M, S> {
     /// The time of the latest operator request that this worker has seen, in Unix nanoseconds.
     last_request_at: Option<u64>,
     next_create_at: Instant,
-    retry_delay: Duration,
+    create_delay: Duration,
     /// Until then, another rotator may finish its run.
     yield_until: Instant,
     /// Why the last attempt to create a credential failed.
@@ -82,9 +82,9 @@ pub(super) struct SecretWorker<M, S> {
     problems: Vec<String>,
     /// Whether the managers' record has changed since the current pass received it, through this
     /// rotator or another. The remaining steps are left to the next pass, which starts at once.
-    has_changed: bool,
+    is_info_stale: bool,
     /// Whether the current pass has postponed a revocation until the new credential is used.
-    is_unproven: bool,
+    awaits_login: bool,
 }
 
 impl<M: Managers, S: Sources> SecretWorker<M, S> {
@@ -104,7 +104,7 @@ impl<M: Managers, S: Sources> SecretWorker<M, S> {
             pass_delay: FIRST_PASS_DELAY,
             last_request_at: None,
             next_create_at: now,
-            retry_delay: FIRST_RETRY_DELAY,
+            create_delay: FIRST_CREATE_DELAY,
             yield_until: now,
             create_problem: None,
             no_free_role: false,
@@ -116,8 +116,8 @@ impl<M: Managers, S: Sources> SecretWorker<M, S> {
             watches: BTreeMap::new(),
             reported: None,
             problems: Vec::new(),
-            has_changed: false,
-            is_unproven: false,
+            is_info_stale: false,
+            awaits_login: false,
         }
     }
 
@@ -126,12 +126,12 @@ impl<M: Managers, S: Sources> SecretWorker<M, S> {
     }
 
     /// Resets the backoffs if an operator has requested a rotation since the last call.
-    pub(super) fn reset_backoff_on_new_request(&mut self, known: Option<&RotationInfo>) {
-        let requested_at = known.and_then(rules::requested_at);
+    pub(super) fn reset_backoff_on_new_request(&mut self, info: Option<&RotationInfo>) {
+        let requested_at = info.and_then(rules::requested_at);
         if requested_at > self.last_request_at {
             self.last_request_at = requested_at;
             self.next_pass_at = Instant::now();
-            self.retry_delay = FIRST_RETRY_DELAY;
+            self.create_delay = FIRST_CREATE_DELAY;
             self.allow_create();
         }
     }
@@ -147,13 +147,13 @@ impl<M: Managers, S: Sources> SecretWorker<M, S> {
 
     /// Performs the due steps, and reports problems to the managers. Returns whether anything
     /// changed.
-    pub(super) async fn run_pass(&mut self, known: Option<RotationInfo>) -> bool {
+    pub(super) async fn run_pass(&mut self, info: Option<RotationInfo>) -> bool {
         self.problems = Vec::from_iter(self.section.conflict.clone());
-        self.has_changed = false;
-        self.is_unproven = false;
+        self.is_info_stale = false;
+        self.awaits_login = false;
 
         if self.section.conflict.is_none() {
-            let outcome = self.run_due_steps(known.as_ref()).await;
+            let outcome = self.run_due_steps(info.as_ref()).await;
             if outcome.is_err() {
                 // Unreported steps will be due again once the managers are reachable.
                 self.next_pass_at = Instant::now() + FIRST_PASS_DELAY;
@@ -161,14 +161,14 @@ impl<M: Managers, S: Sources> SecretWorker<M, S> {
             }
         }
 
-        if self.has_changed {
+        if self.is_info_stale {
             // The next pass reports the problems that remain.
             self.pass_delay = FIRST_PASS_DELAY;
             self.next_pass_at = Instant::now();
             return true;
         }
 
-        let is_new_problem = self.report_problems(known.as_ref()).await;
+        let is_new_problem = self.report_problems(info.as_ref()).await;
         self.schedule_next_pass(is_new_problem);
         false
     }
@@ -181,7 +181,7 @@ impl<M: Managers, S: Sources> SecretWorker<M, S> {
             (self.pass_delay * 2).min(MAX_PASS_DELAY)
         };
         self.next_pass_at = Instant::now();
-        if self.is_unproven || !self.problems.is_empty() {
+        if self.awaits_login || !self.problems.is_empty() {
             // The backoff must not delay a short `end-after`.
             let max_delay = self.section.end_after.map_or(MAX_PASS_DELAY, |time| time / 2);
             self.next_pass_at += self.pass_delay.min(max_delay);
@@ -190,14 +190,14 @@ impl<M: Managers, S: Sources> SecretWorker<M, S> {
 
     /// Repairs differences from the source, then revokes and creates what is due. Fails only if the
     /// managers cannot be reached.
-    async fn run_due_steps(&mut self, known: Option<&RotationInfo>) -> Result<(), ManagerError> {
+    async fn run_due_steps(&mut self, info: Option<&RotationInfo>) -> Result<(), ManagerError> {
         let mut due =
-            rules::due_steps(self.name.as_str(), self.section.schedule, known, unix_nanos());
-        let known = known.cloned().unwrap_or_default();
-        let is_leaked = rules::is_leaked(&known);
+            rules::due_steps(self.name.as_str(), self.section.schedule, info, unix_nanos());
+        let info = info.cloned().unwrap_or_default();
+        let is_leaked = rules::is_leaked(&info);
         let is_rotation_due = due.contains(&DueStep::Create);
-        let active =
-            known.credentials.iter().filter(|credential| rules::is_active(credential)).count();
+        let active_count =
+            info.credentials.iter().filter(|credential| rules::is_active(credential)).count();
         let mut to_revoke = Vec::new();
         for step in &due {
             if let DueStep::Revoke { id, .. } = step {
@@ -208,9 +208,9 @@ impl<M: Managers, S: Sources> SecretWorker<M, S> {
         // A repair replaces a current credential that the source rejects.
         let mut is_repair = false;
         // A new credential waits for a comparison only if that may free a role.
-        let can_rotate_now = is_rotation_due && self.may_create(active);
+        let can_rotate_now = is_rotation_due && self.may_create(active_count);
         if self.no_free_role || !can_rotate_now {
-            for difference in self.compare(&known).await? {
+            for difference in self.compare_with_source(&info).await? {
                 match &difference {
                     Difference::Refused { .. } => is_repair = !is_rotation_due,
                     Difference::Unknown { id } => to_revoke.push(id.clone()),
@@ -225,17 +225,19 @@ impl<M: Managers, S: Sources> SecretWorker<M, S> {
         }
 
         for step in due {
-            if self.has_changed {
+            if self.is_info_stale {
                 break;
             }
             match step {
-                DueStep::Create => self.create_if_allowed(active, is_leaked, is_repair).await?,
+                DueStep::Create => {
+                    self.create_if_allowed(active_count, is_leaked, is_repair).await?
+                }
                 DueStep::Revoke { version, id, decided, now } => {
                     // The next rotation needs the role, so it does not wait for a login.
                     let awaited = if is_rotation_due {
                         None
                     } else {
-                        rules::awaited_login(&known, self.section.end_after, unix_nanos())
+                        rules::awaited_login(&info, self.section.end_after, unix_nanos())
                     };
                     let urgency = if now { Urgency::Immediate } else { Urgency::Normal };
                     let revoked = self.revoke(version, &id, decided, urgency, awaited).await;
@@ -257,11 +259,11 @@ impl<M: Managers, S: Sources> SecretWorker<M, S> {
     ) -> Result<(), ManagerError> {
         match outcome {
             Ok(()) => {
-                self.has_changed = true;
+                self.is_info_stale = true;
                 self.allow_create();
             }
             Err(StepError::Manager(error @ ManagerError::Unreachable(_))) => return Err(error),
-            Err(StepError::Unproven) => self.is_unproven = true,
+            Err(StepError::Unproven) => self.awaits_login = true,
             Err(error) => self.problems.push(format!("{context}: {error}")),
         }
         Ok(())
@@ -269,14 +271,14 @@ impl<M: Managers, S: Sources> SecretWorker<M, S> {
 
     /// Reports the current problem to the managers, without repeating it. Returns whether it is
     /// new.
-    async fn report_problems(&mut self, known: Option<&RotationInfo>) -> bool {
+    async fn report_problems(&mut self, info: Option<&RotationInfo>) -> bool {
         let mut problem = [self.problems.as_slice(), &self.reminders].concat().join("; ");
         problem.truncate(problem.floor_char_boundary(MAX_PROBLEM_BYTES));
-        let stored = known.map_or("", |known| &known.problem);
+        let stored = info.map_or("", |info| &info.problem);
         let last = self.reported.as_ref().filter(|(last, _)| *last == problem);
         let is_new = last.is_none();
-        let was_cleared = known.is_some() && stored.is_empty();
-        let is_due = last.is_none_or(|(_, at)| was_cleared || at.elapsed() > REPEAT_DELAY);
+        let was_cleared = info.is_some() && stored.is_empty();
+        let is_due = last.is_none_or(|(_, at)| was_cleared || at.elapsed() > REPORT_REPEAT_DELAY);
 
         if is_new && !problem.is_empty() {
             tracing::warn!(secret = %self.name, "{problem}");
@@ -296,64 +298,67 @@ impl<M: Managers, S: Sources> SecretWorker<M, S> {
 
     /// Compares the source with the managers' record, if that is due. It stays due until they
     /// agree.
-    async fn compare(&mut self, known: &RotationInfo) -> Result<Vec<Difference>, ManagerError> {
+    async fn compare_with_source(
+        &mut self,
+        info: &RotationInfo,
+    ) -> Result<Vec<Difference>, ManagerError> {
         let Some(interval) = self.sources.compare_interval(&self.section) else {
             return Ok(Vec::new());
         };
-        let has_version = known.current != 0;
+        let has_version = info.current != 0;
         if Instant::now() < self.next_compare_at || !has_version {
             return Ok(Vec::new());
         }
 
-        let ids = known.credentials.iter().map(|credential| credential.id.clone()).collect();
+        let ids = info.credentials.iter().map(|credential| credential.id.clone()).collect();
         let request = ListRequest { known: ids, settings: self.section.settings.clone() };
         let listed = match self.call_source(&request).await {
             Ok(listed) => listed,
             Err(error) => {
                 // A failure to create a credential most likely has the same cause, so report only
                 // that.
-                if self.create_problem.is_none() || rules::requested_at(known).is_none() {
+                if self.create_problem.is_none() || rules::requested_at(info).is_none() {
                     self.problems.push(format!("cannot compare with the source: {error}"));
                 }
                 return Ok(Vec::new());
             }
         };
 
-        let mut found = rules::differences(known, &listed);
-        if found.is_empty() {
-            found.extend(self.test_current_login(known).await);
+        let mut differences = rules::differences(info, &listed);
+        if differences.is_empty() {
+            differences.extend(self.test_current_login(info).await);
         }
-        if found.is_empty() && listed.problems.is_empty() {
+        if differences.is_empty() && listed.problems.is_empty() {
             self.next_compare_at = Instant::now() + interval;
             if self.create_problem.is_none() {
-                self.retry_delay = FIRST_RETRY_DELAY;
+                self.create_delay = FIRST_CREATE_DELAY;
                 self.next_create_at = Instant::now();
             }
         }
         self.problems.extend(listed.problems);
         self.reminders = listed.reminders;
-        if found.is_empty() {
-            return Ok(found);
+        if differences.is_empty() {
+            return Ok(differences);
         }
 
         // Another rotator may have changed something between the two answers.
         let latest = self.managers.rotation_info(&self.name).await?;
-        if latest.as_ref() != Some(known) {
-            self.has_changed = true;
-            found.clear();
+        if latest.as_ref() != Some(info) {
+            self.is_info_stale = true;
+            differences.clear();
         }
-        Ok(found)
+        Ok(differences)
     }
 
     /// Logs in with the current version, if this rotator created it.
-    async fn test_current_login(&self, known: &RotationInfo) -> Option<Difference> {
+    async fn test_current_login(&self, info: &RotationInfo) -> Option<Difference> {
         let (version, login) = self.delivered.as_ref()?;
         // While an old credential is active, this login could be mistaken for an application's.
-        let has_old_credential = known
+        let has_old_credential = info
             .credentials
             .iter()
-            .any(|credential| rules::is_active(credential) && credential.version != known.current);
-        if *version != known.current || has_old_credential {
+            .any(|credential| rules::is_active(credential) && credential.version != info.current);
+        if *version != info.current || has_old_credential {
             return None;
         }
 
@@ -380,18 +385,18 @@ impl<M: Managers, S: Sources> SecretWorker<M, S> {
         self.record_revocation(revoked, format!("{text}, and stays valid"))
     }
 
-    fn may_create(&self, active: usize) -> bool {
+    fn may_create(&self, active_count: usize) -> bool {
         self.next_create_at <= Instant::now()
-            && self.capacity.is_none_or(|capacity| active < capacity)
+            && self.capacity.is_none_or(|capacity| active_count < capacity)
     }
 
     async fn create_if_allowed(
         &mut self,
-        active: usize,
+        active_count: usize,
         is_leaked: bool,
         is_repair: bool,
     ) -> Result<(), ManagerError> {
-        if !self.may_create(active) {
+        if !self.may_create(active_count) {
             self.problems.extend(self.create_problem.clone());
             return Ok(());
         }
@@ -405,7 +410,7 @@ impl<M: Managers, S: Sources> SecretWorker<M, S> {
             Ok(()) => {
                 self.create_problem = None;
                 self.no_free_role = false;
-                self.has_changed = true;
+                self.is_info_stale = true;
             }
             Err(StepError::Manager(error @ ManagerError::Unreachable(_))) => return Err(error),
             Err(error) => {
@@ -420,17 +425,17 @@ impl<M: Managers, S: Sources> SecretWorker<M, S> {
                         return Ok(());
                     }
                 }
-                self.record_create_failure(&error, active);
+                self.record_create_failure(&error, active_count);
             }
         }
         self.update_create_backoff(is_leaked, is_repair);
         Ok(())
     }
 
-    fn record_create_failure(&mut self, error: &StepError, active: usize) {
+    fn record_create_failure(&mut self, error: &StepError, active_count: usize) {
         self.no_free_role = matches!(error, StepError::Source(error) if error.is_none_free());
-        let problem = if self.no_free_role && active > 1 {
-            self.capacity = Some(active);
+        let problem = if self.no_free_role && active_count > 1 {
+            self.capacity = Some(active_count);
             format!("{error}; the next one is made when an old one has ended")
         } else {
             format!("no new credential: {error}")
@@ -444,11 +449,11 @@ impl<M: Managers, S: Sources> SecretWorker<M, S> {
         let waits_for_role = self.capacity.is_some();
         // Back off after a repair too, in case it does not last.
         if is_repair || (has_failed && !waits_for_role) {
-            self.next_create_at = Instant::now() + self.retry_delay;
-            let max_delay = if is_leaked { MAX_PASS_DELAY } else { MAX_RETRY_DELAY };
-            self.retry_delay = (self.retry_delay * 2).min(max_delay);
+            self.next_create_at = Instant::now() + self.create_delay;
+            let max_delay = if is_leaked { MAX_PASS_DELAY } else { MAX_CREATE_DELAY };
+            self.create_delay = (self.create_delay * 2).min(max_delay);
         } else if !has_failed {
-            self.retry_delay = FIRST_RETRY_DELAY;
+            self.create_delay = FIRST_CREATE_DELAY;
             self.capacity = None;
         }
     }

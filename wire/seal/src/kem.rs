@@ -45,8 +45,8 @@ impl Kem for AwsLcKem {
         secret.write_exact(bytes.as_mut_slice());
         let key = parse_private_key(&bytes).ok_or(HpkeError::DecapError)?;
         let enc = enc.to_bytes();
-        let own = public_key(&key).ok_or(HpkeError::DecapError)?;
-        shared_secret(&key, &enc, [&enc, &own]).ok_or(HpkeError::DecapError)
+        let recipient = public_key(&key).ok_or(HpkeError::DecapError)?;
+        shared_secret(&key, &enc, [&enc, &recipient]).ok_or(HpkeError::DecapError)
     }
 
     fn encap_with_rng(
@@ -79,13 +79,13 @@ fn public_key(key: &PrivateKey) -> Option<[u8; 32]> {
 
 /// `ExtractAndExpand` of RFC 9180, section 4.1. `None` if the other key is unusable.
 fn shared_secret(
-    own: &PrivateKey,
-    other: &[u8],
+    private_key: &PrivateKey,
+    peer_public_key: &[u8],
     context: [&[u8]; 2],
 ) -> Option<SharedSecret<AwsLcKem>> {
     let [kem_high, kem_low] = AwsLcKem::KEM_ID.to_be_bytes();
     let suite = [b'K', b'E', b'M', kem_high, kem_low];
-    agree(own, UnparsedPublicKey::new(&X25519, other), Unspecified, |agreed| {
+    agree(private_key, UnparsedPublicKey::new(&X25519, peer_public_key), Unspecified, |agreed| {
         let mut shared = SharedSecret::default();
         HkdfSha256::extract_and_expand(agreed, &suite, &context.concat(), &mut shared.0)
             .map_err(|_| Unspecified)?;

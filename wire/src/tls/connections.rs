@@ -59,8 +59,8 @@ impl Connections {
     /// verifies every certificate again.
     pub fn untrusted(&self, live: &LiveTls) -> SelectedConnections {
         let verifier = live.client_verifier();
-        let all: Vec<Entry> = self.lock().live.values().cloned().collect();
-        let untrusted = all.into_iter().filter(|entry| {
+        let entries: Vec<Entry> = self.lock().live.values().cloned().collect();
+        let untrusted = entries.into_iter().filter(|entry| {
             entry
                 .peer
                 .as_ref()

@@ -40,16 +40,16 @@ struct TlsState {
 /// The CAs that this side trusts.
 struct Trust {
     roots: Vec<Vec<u8>>,
-    forgotten: Vec<Vec<u8>>,
+    retired: Vec<Vec<u8>>,
     store: Arc<RootCertStore>,
     client_verifier: Arc<GraceVerifier>,
 }
 
 impl Trust {
-    fn new(roots: Vec<Vec<u8>>, forgotten: Vec<Vec<u8>>) -> Result<Arc<Self>, TlsError> {
+    fn new(roots: Vec<Vec<u8>>, retired: Vec<Vec<u8>>) -> Result<Arc<Self>, TlsError> {
         let store = Arc::new(root_store(&roots)?);
-        let client_verifier = Arc::new(GraceVerifier::new(&roots, &store, &forgotten)?);
-        Ok(Arc::new(Self { roots, forgotten, store, client_verifier }))
+        let client_verifier = Arc::new(GraceVerifier::new(&roots, &store, &retired)?);
+        Ok(Arc::new(Self { roots, retired, store, client_verifier }))
     }
 }
 
@@ -71,7 +71,7 @@ impl LiveTls {
     /// Sets the trusted root CAs, in DER, for all new connections. They replace the previous ones.
     pub fn set_roots(&self, roots: Vec<Vec<u8>>) -> Result<(), TlsError> {
         self.update(|current| {
-            let trust = Trust::new(roots, current.trust.forgotten.clone())?;
+            let trust = Trust::new(roots, current.trust.retired.clone())?;
             TlsState::new(current.identity.clone(), trust)
         })
     }
@@ -124,7 +124,7 @@ impl LiveTls {
     /// The CAs that are no longer trusted, in DER.
     #[must_use]
     pub fn retired_roots(&self) -> Vec<Vec<u8>> {
-        self.shared.current.load().trust.forgotten.clone()
+        self.shared.current.load().trust.retired.clone()
     }
 
     fn update(

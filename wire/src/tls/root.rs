@@ -150,8 +150,8 @@ fn has_signed(issuer: &X509Certificate<'_>, signed: &X509Certificate<'_>) -> boo
     let key = &issuer.public_key().subject_public_key.data;
     let message = signed.tbs_certificate.as_ref();
     let signature = &signed.signature_value.data;
-    let known = provider().signature_verification_algorithms.all;
-    known.iter().any(|algorithm| algorithm.verify_signature(key, message, signature).is_ok())
+    let algorithms = provider().signature_verification_algorithms.all;
+    algorithms.iter().any(|algorithm| algorithm.verify_signature(key, message, signature).is_ok())
 }
 
 /// Reads the subject of the CA certificate `der`, to use the same subject in another certificate.

@@ -23,7 +23,7 @@ use super::{CERTIFICATE_GRACE_PERIOD, PeerIdentity, TlsError, key_id, provider};
 
 /// Verifies client certificates. A client may connect without a certificate. If a client sends a
 /// certificate, it must be valid, or outside its time by less than [`CERTIFICATE_GRACE_PERIOD`]. A certificate
-/// of a forgotten CA is refused as revoked.
+/// of a retired CA is refused as revoked.
 #[derive(Debug)]
 pub(super) struct GraceVerifier {
     /// Accepts certificates of all trusted root CAs.
@@ -32,17 +32,17 @@ pub(super) struct GraceVerifier {
     /// trusted.
     per_root: Vec<(Vec<u8>, Arc<dyn ClientCertVerifier>)>,
     /// The key ids of CAs that are no longer trusted.
-    forgotten: Vec<Vec<u8>>,
+    retired: Vec<Vec<u8>>,
 }
 
 impl GraceVerifier {
     /// Makes a verifier. `roots` are the trusted CA certificates, and `store` contains the same
-    /// certificates. `forgotten` are CA certificates that are no longer trusted. `roots` and
-    /// `forgotten` are in DER.
+    /// certificates. `retired` are CA certificates that are no longer trusted. `roots` and
+    /// `retired` are in DER.
     pub(super) fn new(
         roots: &[Vec<u8>],
         store: &Arc<RootCertStore>,
-        forgotten: &[Vec<u8>],
+        retired: &[Vec<u8>],
     ) -> Result<Self, TlsError> {
         let verifier_for = |store: &Arc<RootCertStore>| {
             WebPkiClientVerifier::builder_with_provider(Arc::clone(store), provider()).build()
@@ -54,10 +54,10 @@ impl GraceVerifier {
                 per_root.push((key_id(root), verifier_for(&single)?));
             }
         }
-        let known: Vec<_> = roots.iter().map(|root| key_id(root)).collect();
-        let forgotten = forgotten.iter().map(|ca| key_id(ca));
-        let forgotten = forgotten.filter(|id| !id.is_empty() && !known.contains(id)).collect();
-        Ok(Self { any_root: verifier_for(store)?, per_root, forgotten })
+        let trusted_ids: Vec<_> = roots.iter().map(|root| key_id(root)).collect();
+        let retired = retired.iter().map(|ca| key_id(ca));
+        let retired = retired.filter(|id| !id.is_empty() && !trusted_ids.contains(id)).collect();
+        Ok(Self { any_root: verifier_for(store)?, per_root, retired })
     }
 
     /// Chooses the verifier for a client certificate. If the certificate names a trusted root CA,
@@ -105,10 +105,10 @@ impl ClientCertVerifier for GraceVerifier {
             now
         };
         let result = self.for_issuer(&peer).verify_client_cert(leaf, intermediates, at);
-        // If the certificate is of a forgotten CA, report "revoked", whatever else is wrong with
+        // If the certificate is of a retired CA, report "revoked", whatever else is wrong with
         // the certificate. This tells the client that the certificate will never be accepted again.
         result.map_err(|error| {
-            if self.forgotten.contains(&peer.authority) {
+            if self.retired.contains(&peer.authority) {
                 CertificateError::Revoked.into()
             } else {
                 error

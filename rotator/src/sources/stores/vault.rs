@@ -99,15 +99,15 @@ struct TokenInfo {
 }
 
 impl TokenInfo {
-    const WARNING_PERIOD: u64 = 14 * 24 * 60 * 60;
+    const WARNING_PERIOD_SECS: u64 = 14 * 24 * 60 * 60;
     /// The most time that can have passed since the renewal.
-    const SLACK: u64 = 30;
+    const SLACK_SECS: u64 = 30;
 
     fn expiry_warning(self) -> Option<String> {
         // A renewable token gets less than its full time when it nears its maximum TTL.
         let was_extended =
-            self.renewable && self.ttl.saturating_add(Self::SLACK) >= self.creation_ttl;
-        let left = match (was_extended, self.explicit_max_ttl) {
+            self.renewable && self.ttl.saturating_add(Self::SLACK_SECS) >= self.creation_ttl;
+        let remaining_secs = match (was_extended, self.explicit_max_ttl) {
             (false, _) => self.ttl,
             (true, 0) => return None,
             (true, max_ttl) => self
@@ -115,11 +115,12 @@ impl TokenInfo {
                 .saturating_add(max_ttl)
                 .saturating_sub(SystemTime::UNIX_EPOCH.elapsed().ok()?.as_secs()),
         };
-        if self.expire_time.is_none() || left > Self::WARNING_PERIOD {
+        if self.expire_time.is_none() || remaining_secs > Self::WARNING_PERIOD_SECS {
             return None;
         }
         let date =
-            humantime::format_rfc3339(SystemTime::now() + Duration::from_secs(left)).to_string();
+            humantime::format_rfc3339(SystemTime::now() + Duration::from_secs(remaining_secs))
+                .to_string();
         Some(format!(
             "the Vault token expires on {date:.10} and cannot be renewed beyond that; replace it with a periodic token or an AppRole"
         ))
@@ -376,7 +377,7 @@ impl Vault<'_> {
             PathKind::Directory => self.walk(page, &paths).await,
             PathKind::Item => {
                 let item = self.item("", &paths).await??;
-                page.add(item.ok_or_else(|| self.missing("item"))?)
+                page.add(item.ok_or_else(|| self.not_found_error("item"))?)
             }
         }
     }
@@ -390,9 +391,9 @@ impl Vault<'_> {
         }
     }
 
-    fn missing(&self, action: &str) -> Failure {
+    fn not_found_error(&self, kind: &str) -> Failure {
         Failure::new(format!(
-            "Vault has no {action} {}: the path is mistyped, or its content was deleted",
+            "Vault has no {kind} {}: the path is mistyped, or its content was deleted",
             self.selection.path
         ))
     }
@@ -400,7 +401,7 @@ impl Vault<'_> {
     async fn walk(&mut self, page: &mut PageBuilder<'_>, paths: &ApiPaths) -> Result<(), Stop> {
         let top = self.read::<Dir>(&paths.list).await??;
         let mut pending =
-            remaining_children(page, "", top.ok_or_else(|| self.missing("items below"))?);
+            remaining_children(page, "", top.ok_or_else(|| self.not_found_error("items below"))?);
         while let Some(name) = pending.pop() {
             if !name.ends_with('/') {
                 if let Some(item) = self.item(&name, paths).await?.transpose() {

@@ -237,8 +237,8 @@ impl<M: Managers, S: Sources> SecretWorker<M, S> {
     pub(super) async fn revoke_unknown(&mut self, id: &str) -> Result<(), StepError> {
         let evidence = self.gather_evidence(None, id).await?;
         // Another rotator may have been creating it.
-        let known = self.managers.rotation_info(&self.name).await?.unwrap_or_default();
-        if known
+        let info = self.managers.rotation_info(&self.name).await?.unwrap_or_default();
+        if info
             .credentials
             .iter()
             .any(|credential| credential.id == id && rules::is_active(credential))
