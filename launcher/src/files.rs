@@ -16,7 +16,7 @@ pub(crate) struct TaskFiles<'a> {
 
 impl<'a> TaskFiles<'a> {
     pub(crate) fn open(directory: &'a Path) -> Self {
-        // The standard library has no `openat`.
+        // The standard library has no `openat`, so reach the open directory through /proc.
         let snapshot = File::open(directory.join(".set")).ok().and_then(|set| {
             let path = PathBuf::from(format!("/proc/self/fd/{}", set.as_raw_fd()));
             path.exists().then_some((set, path))
@@ -24,7 +24,8 @@ impl<'a> TaskFiles<'a> {
         Self { directory, snapshot }
     }
 
-    /// The error does not repeat `file`, because `--env NAME=VALUE` is an easy mistake.
+    /// Reads one file, from the snapshot if there is one. The error omits `file`, which is a secret
+    /// if the user wrote `--env NAME=VALUE` instead of `--env NAME=FILE`.
     pub(crate) fn read(&self, file: &str) -> Result<Vec<u8>, String> {
         let mut path = self.directory.join(file);
         if let (Some((_, snapshot)), Ok(target)) =

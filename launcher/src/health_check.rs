@@ -31,7 +31,8 @@ impl Environment {
     }
 }
 
-/// `None` if the application runs as another user.
+/// Reads the environment of the container's main process. Returns `None` if that process runs
+/// as another user.
 fn application_environment() -> Option<Vec<u8>> {
     let pids = match fs::read_to_string("/proc/1/comm").ok()?.trim_end() {
         "docker-init" | "podman-init" => fs::read_to_string("/proc/1/task/1/children").ok()?,

@@ -9,7 +9,7 @@
 //! | `make` | [`MakeRequest`] | [`NewCredential`] |
 //! | `test` | [`TestRequest`] | [`EmptyAnswer`] |
 //! | `used` | [`UsedRequest`] | [`UsedBy`] |
-//! | `end` | [`StopRequest`] | [`EndAnswer`] |
+//! | `end` | [`EndRequest`] | [`EndAnswer`] |
 //! | `list` | [`ListRequest`] | [`CredentialList`] |
 //! | `adopt` | [`AdoptRequest`] | [`EmptyAnswer`] |
 //! | `fetch` | [`FetchRequest`](crate::stores::fetch::FetchRequest) | [`FetchedPage`](crate::stores::fetch::FetchedPage) |

@@ -64,6 +64,8 @@ impl KnownValues {
     }
 }
 
+/// Guesses from its length and characters whether `word` is a password.
+///
 /// Words such as `postgresql` and `db.example` stay readable in messages.
 fn may_be_password(word: &[u8]) -> bool {
     let is_plain = word.iter().all(|byte| byte.is_ascii_lowercase() || b"-_.".contains(byte));

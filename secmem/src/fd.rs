@@ -142,7 +142,7 @@ impl MappedKey {
     /// The key itself. A caller that copies the key has to wipe the copy.
     ///
     /// In a memfd_secret, a system call such as `write` cannot read this memory, and fails with
-    /// EFAULT. So the key cannot be written to a descriptor.
+    /// EFAULT, so the key cannot be written to a descriptor.
     #[must_use]
     pub fn expose(&self) -> &[u8; 32] {
         self.page.key()

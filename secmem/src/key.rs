@@ -1,6 +1,6 @@
 //! `Key32`: a 32 byte key between two guard pages.
 //!
-//! Each key takes three pages of address space, in three mappings. So use this type only for the
+//! Each key takes three pages of address space, in three mappings, so use this type only for the
 //! few keys that a process holds. Secret values are kept encrypted instead, because there can be
 //! thousands of them.
 

@@ -3,7 +3,7 @@
 //! metrics of both daemons, chains the lines of their audit logs, and calls the HTTP APIs of other systems.
 //!
 //! Of the other keyhole crates, this crate uses only `keyhole-domain`, `keyhole-proto`,
-//! `keyhole-secmem` and `keyhole-seal`. So it knows nothing of managers or nodes. Invariant: secret
+//! `keyhole-secmem` and `keyhole-seal`, so it knows nothing of managers or nodes. Invariant: secret
 //! values in plaintext are only ever in [`keyhole_secmem::SecretBytes`].
 
 pub mod chain;

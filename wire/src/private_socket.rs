@@ -41,7 +41,7 @@ pub fn listen(path: &Path) -> Result<UnixListener, ListenerError> {
 fn bind_private(path: &Path) -> io::Result<UnixListener> {
     let socket =
         net::socket_with(AddressFamily::UNIX, SocketType::STREAM, SocketFlags::CLOEXEC, None)?;
-    // The file gets this mode at once. So the socket is never open to other users.
+    // The file gets this mode at once, so the socket is never open to other users.
     rustix::fs::fchmod(&socket, Mode::RUSR | Mode::WUSR)?;
     net::bind(&socket, &SocketAddrUnix::new(path)?)?;
     net::listen(&socket, BACKLOG)?;

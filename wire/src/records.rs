@@ -61,6 +61,8 @@ pub fn update_config(record: Option<v1::UpdateConfig>) -> UpdateConfig {
     UpdateConfig { parallelism, monitor_millis }
 }
 
+/// Encodes a service's update settings.
+///
 /// Omits the defaults, because managers below cluster level 3 do not know this message.
 pub fn update_config_record(config: UpdateConfig) -> Option<v1::UpdateConfig> {
     let UpdateConfig { parallelism, monitor_millis } = config;
@@ -138,6 +140,8 @@ pub fn hold_kind_to_proto(kind: HoldKind) -> v1::HoldKind {
     }
 }
 
+/// Decodes the way in which a process holds a version.
+///
 /// A kind that only a newer node knows is treated as an open descriptor, which no setting can
 /// override.
 pub fn hold_kind_from_proto(holder: &v1::Holder) -> HoldKind {

@@ -534,7 +534,7 @@ SELECT * FROM keyhole.seen;"
         }))
     }
 
-    /// These formats can hold only one host.
+    /// Formats the login for the first host, because these formats can hold only one host.
     fn value(settings: &Settings, login: &Login) -> String {
         match settings.format {
             Format::File => my_cnf(settings, &settings.hosts[0], login),

@@ -443,7 +443,7 @@ impl Server for Redis {
         Ok(nodes.collect())
     }
 
-    /// A URL can hold only one host.
+    /// Formats the login as a URL, which can hold only the first host.
     fn value(settings: &Settings, login: &Login) -> String {
         let address = &settings.hosts[0];
         if !address.is_socket() {

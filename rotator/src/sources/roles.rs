@@ -1,4 +1,6 @@
 //! Which roles a source may change, and which one gets the next password.
+//!
+//! A *role* is a database user. Its *mark* records the secret and the run that last changed it.
 
 use super::failure::Failure;
 use super::server::{RECREATE_ROLES_HINT, Role};

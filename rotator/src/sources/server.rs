@@ -130,11 +130,11 @@ pub(super) trait Server: Sized {
     /// Samples sessions for roughly `time` at most. A session may be returned twice.
     ///
     /// A program can log in, run a query and disconnect within 2 ms. Polling from this process
-    /// misses up to half of such logins, and polling every 10 ms three quarters. So the server or
+    /// misses up to half of such logins, and polling every 10 ms three quarters, so the server or
     /// its client does the sampling, about once per millisecond.
     async fn watch(&mut self, role: &str, time: Duration) -> Result<Vec<Session>, Failure>;
 
-    /// How often a role has logged in so far, if the server counts that.
+    /// How many times a role has logged in so far, if the server counts that.
     async fn login_count(&mut self, _role: &str) -> Result<Option<u64>, Failure> {
         Ok(None)
     }

@@ -291,6 +291,8 @@ impl Settings {
         Ok(())
     }
 
+    /// Fails unless `role` is one of the section's roles.
+    ///
     /// Keeps a mistake elsewhere from revoking an unrelated user.
     pub(super) fn check_role(&self, role: &str) -> Result<(), Failure> {
         if self.roles.iter().any(|known| known == role) {

@@ -1,4 +1,6 @@
 //! The built-in sources for external stores, and their shared paging.
+//!
+//! An item's *stamp* changes with its content, like an ETag.
 
 mod aws;
 mod http;

@@ -283,6 +283,8 @@ pub(super) async fn end<S: Server>(request: EndRequest) -> Result<EndAnswer, Fai
     Ok(answer)
 }
 
+/// Waits until each replica has disabled the role, or adds a warning.
+///
 /// Until the revocation has replicated, the password could still open a session on a replica.
 async fn wait_for_replicas<S: Server>(
     servers: &mut Servers<S>,
@@ -417,8 +419,10 @@ impl SeenSessions {
         }
     }
 
-    /// A pooler keeps the session of the rotator's test, and hands it to an application.
-    /// So that session has to count as new from then on.
+    /// Returns the ids of the sessions that are not the rotator's own.
+    ///
+    /// A pooler keeps the session of the rotator's test, and hands it to an application,
+    /// so that session has to count as new from then on.
     fn foreign_ids(&self) -> BTreeSet<String> {
         let foreign = self.0.iter().filter(|(_, (session, _))| session.program != OWN_PROGRAM);
         foreign.map(|(id, _)| id.clone()).collect()

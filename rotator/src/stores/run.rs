@@ -15,7 +15,7 @@ use crate::config::StoreSection;
 use crate::source::SourcePaths;
 use crate::work::ManagerError;
 
-/// How often a check is attempted if it loses races with a running rotator.
+/// How many times a check is attempted if it loses races with a running rotator.
 const CHECK_ATTEMPTS: usize = 3;
 /// A report lists this many problems, and counts the rest.
 const MAX_LISTED_PROBLEMS: usize = 3;

@@ -1,4 +1,7 @@
 //! One pass over a secret: compares its credentials with the source, and creates or revokes what is due.
+//!
+//! A *role* is a database user that holds one credential at a time. A *run* is one attempt to change
+//! the source, fenced by a [`RunNumber`].
 
 mod revoke;
 

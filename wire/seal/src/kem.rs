@@ -68,6 +68,8 @@ impl Kem for AwsLcKem {
     }
 }
 
+/// Loads a secret key into aws-lc.
+///
 /// aws-lc keeps the key in memory of its own, and wipes this memory when the key is dropped.
 fn parse_private_key(secret: &[u8; 32]) -> Option<PrivateKey> {
     PrivateKey::from_private_key(&X25519, secret).ok()

@@ -13,6 +13,8 @@ use super::{Aad, SealError, SealInfo, StreamOpener, Suite, key_error};
 pub struct EdgePublicKey([u8; 32]);
 
 impl EdgePublicKey {
+    /// Wraps a raw X25519 key.
+    ///
     /// Does not validate the key. Sealing for an unusable key fails.
     #[must_use]
     pub fn from_bytes(bytes: [u8; 32]) -> Self {
@@ -40,7 +42,7 @@ impl fmt::Debug for EdgePublicKey {
     }
 }
 
-/// The X25519 key pair of a receiver.
+/// The X25519 key pair with which a manager, node or CLI opens the values sealed for it.
 pub struct EdgeKeyPair {
     secret: Key32,
     public: EdgePublicKey,

@@ -65,7 +65,7 @@ pub struct SealedMessage {
     pub ciphertext: Vec<u8>,
 }
 
-/// Seals one value for the receiver `to`.
+/// Seals one value for `receiver`.
 pub fn seal_one(
     receiver: &EdgePublicKey,
     info: &SealInfo,
@@ -82,7 +82,7 @@ pub struct StreamSealer {
 }
 
 impl StreamSealer {
-    /// Starts a sequence for the receiver `to`. Also returns the encapsulated key that the
+    /// Starts a sequence for `receiver`. Also returns the encapsulated key that the
     /// receiver's [`StreamOpener`] needs.
     pub fn new(receiver: &EdgePublicKey, info: &SealInfo) -> Result<(Self, Vec<u8>), SealError> {
         let key = <Suite as Kem>::PublicKey::from_bytes(receiver.as_bytes()).map_err(key_error)?;

@@ -158,7 +158,7 @@ fn has_signed(issuer: &X509Certificate<'_>, signed: &X509Certificate<'_>) -> boo
 pub fn ca_subject(der: &[u8]) -> Result<DistinguishedName, RootError> {
     let mut name = DistinguishedName::new();
     let root = parse(der)?;
-    // The parser stops at a part that it does not understand, and silently drops the rest. So check
+    // The parser stops at a part that it does not understand, and silently drops the rest, so check
     // first that everything can be parsed.
     if parse_der(root.subject().as_raw()).is_err() {
         return Err(RootError::Subject);
@@ -290,7 +290,7 @@ mod tests {
         let empty =
             |params: &mut CertificateParams| params.distinguished_name = DistinguishedName::new();
         assert_eq!(rejection(empty), RootError::Subject);
-        // This is the OID of the common name. So the subject has two common names.
+        // This is the OID of the common name, so the subject has two common names.
         let twice = |params: &mut CertificateParams| {
             params.distinguished_name.push(DnType::CustomDnType(vec![2, 5, 4, 3]), "again");
         };

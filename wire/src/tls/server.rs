@@ -93,7 +93,7 @@ impl Acceptor {
             match listener.accept().await {
                 Ok((stream, addr)) => {
                     handshakes.retain(|handshake| !handshake.is_finished());
-                    // Callers that connect and then send nothing must not lock others out. So
+                    // Callers that connect and then send nothing must not lock others out, so
                     // cancel the oldest handshake.
                     if handshakes.len() >= self.limits.max_handshakes.max(1)
                         && let Some(oldest) = handshakes.pop_front()
@@ -142,7 +142,7 @@ impl Acceptor {
             self.connections.register(presented.clone(), self.limits.max_unauthenticated);
 
         // The trusted CAs may have changed during the handshake. After such a change all open
-        // connections are checked, but this connection was not among them yet. So check it here.
+        // connections are checked, but this connection was not among them yet, so check it here.
         let current_verifier = self.live.client_verifier();
         if let Some(peer) = presented
             && !Arc::ptr_eq(&verifier, &current_verifier)

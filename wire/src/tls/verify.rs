@@ -62,7 +62,7 @@ impl GraceVerifier {
 
     /// Chooses the verifier for a client certificate. If the certificate names a trusted root CA,
     /// that root CA must have signed it. The managers use this name to find out which CA signed a
-    /// peer's certificate. So a certificate with a false name must be refused.
+    /// peer's certificate, so a certificate with a false name must be refused.
     fn for_issuer(&self, peer: &PeerIdentity) -> &dyn ClientCertVerifier {
         let named = self.per_root.iter().find(|(id, _)| !id.is_empty() && *id == peer.authority);
         named.map_or(&*self.any_root, |(_, verifier)| &**verifier)

@@ -1,6 +1,6 @@
 //! The administrator's SQL for MySQL and MariaDB. One script serves both, and detects the server.
 //!
-//! These servers have no `CREATE USER … LIKE`. So the script collects statements, and a procedure runs them.
+//! These servers have no `CREATE USER … LIKE`, so the script collects statements, and a procedure runs them.
 
 use super::{Setup, SetupMode, alternating_role_names, sha_crypt};
 use crate::sources::failure::Failure;

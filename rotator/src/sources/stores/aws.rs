@@ -56,11 +56,15 @@ struct BatchError {
 }
 
 impl ListedSecret {
+    /// Returns the stamp of a version: its id and the ARN's suffix.
+    ///
     /// A client can choose version ids, but the ARN's suffix changes when a secret is recreated.
     fn stamp(&self, version: &str) -> String {
         format!("{version}@{}", self.arn.rsplit('-').next().unwrap_or_default())
     }
 
+    /// Returns the stamp of the `AWSCURRENT` version.
+    ///
     /// `AWSPENDING` may not work yet.
     fn current_stamp(&self) -> Option<String> {
         let mut versions = self.secret_versions_to_stages.iter().flatten();

@@ -90,6 +90,8 @@ impl<'a> Selection<'a> {
         }
     }
 
+    /// Returns `stamp`, with a suffix if the item stays whole.
+    ///
     /// A change of `whole` must fetch the item again.
     pub(super) fn stamp(&self, name: &str, stamp: &str) -> String {
         if self.is_whole(name) { format!("{stamp} whole") } else { stamp.to_owned() }

@@ -243,6 +243,8 @@ fn manifest_name(root: &JsonFields) -> Option<String> {
     Some(name.unwrap_or_else(|| "secret".to_owned()))
 }
 
+/// Whether decryption may have lost bytes of this value.
+///
 /// In JSON, sops replaces each byte that is not UTF-8 with U+FFFD.
 fn is_damaged(json: &RawValue) -> bool {
     json.get().contains(r"\ufffd") || json.get().contains('\u{fffd}')

@@ -382,6 +382,8 @@ impl Vault<'_> {
         }
     }
 
+    /// Whether `path` exists and the login may read it.
+    ///
     /// A policy often allows only the item or only the directory, so a denial is not an error.
     async fn exists(&mut self, path: &str) -> Result<bool, Stop> {
         match self.call(Method::GET, path, Vec::new()).await {
@@ -462,6 +464,8 @@ fn remaining_children(page: &PageBuilder<'_>, directory: &str, listing: Dir) -> 
     names
 }
 
+/// Converts an error response, without quoting it.
+///
 /// Vault's own message may quote a part of the login, such as a secret id that was used up.
 fn response_error(action: &str, response: &Response<Bytes>) -> Failure {
     let status = response.status();
