@@ -75,7 +75,7 @@ impl DockerEngine {
 
     /// Sends a request, and returns the response before its body has arrived.
     async fn send(&self, mut request: Request) -> Result<Response<Incoming>, Failure> {
-        let failed = |error: &dyn std::fmt::Display| {
+        let to_failure = |error: &dyn std::fmt::Display| {
             let address = match self {
                 Self::Socket(path) => format!("unix://{}", path.display()),
                 Self::Remote(_) => "its address".to_owned(),
@@ -84,12 +84,12 @@ impl DockerEngine {
                 "cannot reach the Docker engine at {address}: {error}; is it running? set DOCKER_HOST if it is elsewhere"
             ))
         };
-        let stream = self.connect().await.map_err(|error| failed(&error))?;
+        let stream = self.connect().await.map_err(|error| to_failure(&error))?;
         let opened = http1::handshake(TokioIo::new(stream)).await;
-        let (mut sender, connection) = opened.map_err(|error| failed(&error))?;
+        let (mut sender, connection) = opened.map_err(|error| to_failure(&error))?;
         tokio::spawn(connection.with_upgrades());
         request.headers_mut().entry(HOST).or_insert(axum::http::HeaderValue::from_static("docker"));
-        sender.send_request(request).await.map_err(|error| failed(&error))
+        sender.send_request(request).await.map_err(|error| to_failure(&error))
     }
 
     /// Forwards a client's request. If the connection is upgraded, as for `docker exec`, this relays

@@ -63,7 +63,7 @@ fn wrap_command(container: &mut Value, image: &Value, launcher: &[Value]) -> Res
     }
     let entry_point = match &container["Entrypoint"] {
         Value::Null => items(&image["Entrypoint"]),
-        own => items(own),
+        explicit => items(explicit),
     };
     let entry_point = if entry_point == [""] { &[] } else { entry_point };
     if entry_point.is_empty() && items(&container["Cmd"]).is_empty() {
@@ -77,9 +77,9 @@ fn wrap_command(container: &mut Value, image: &Value, launcher: &[Value]) -> Res
 
 fn wrap_health_check(container: &mut Value, image: &Value, launcher: &[Value]) {
     let mut check = image["Healthcheck"].clone();
-    for (key, own) in container["Healthcheck"].as_object().into_iter().flatten() {
-        if ![Value::Null, json!(0), json!([])].contains(own) {
-            check[key] = own.clone();
+    for (key, setting) in container["Healthcheck"].as_object().into_iter().flatten() {
+        if ![Value::Null, json!(0), json!([])].contains(setting) {
+            check[key] = setting.clone();
         }
     }
     let command = match items(&check["Test"]) {
@@ -111,12 +111,12 @@ pub(crate) async fn exec(
     let (mut parts, body) = request.into_parts();
     let mut exec = read_json(body).await?;
     if !items(&exec["Cmd"]).is_empty() {
-        let own = Environment {
+        let overrides = Environment {
             kept: env_names(&exec).map(str::to_owned).collect(),
             ..Default::default()
         };
         let mut command = launcher.to_vec();
-        command.extend(own.to_args().into_iter().map(Value::from));
+        command.extend(overrides.to_args().into_iter().map(Value::from));
         command.push(json!("--"));
         command.extend_from_slice(items(&exec["Cmd"]));
         exec["Cmd"] = command.into();

@@ -39,15 +39,15 @@ impl Proxy {
 
     /// Creates a socket with mode 0600 and serves it.
     pub(crate) fn listen(&self, path: &Path) -> Result<JoinHandle<()>, Failure> {
-        let failed = |error: &dyn std::fmt::Display| {
+        let to_failure = |error: &dyn std::fmt::Display| {
             Failure::new(format!("cannot listen on {}: {error}", path.display()))
         };
         let listener = listen(path).map_err(|error| match error {
-            ListenerError::InUse { .. } => failed(&"another process listens there"),
+            ListenerError::InUse { .. } => to_failure(&"another process listens there"),
             other => Failure::new(other),
         })?;
-        listener.set_nonblocking(true).map_err(|error| failed(&error))?;
-        let listener = UnixListener::from_std(listener).map_err(|error| failed(&error))?;
+        listener.set_nonblocking(true).map_err(|error| to_failure(&error))?;
+        let listener = UnixListener::from_std(listener).map_err(|error| to_failure(&error))?;
         let router = Router::new().fallback(handle).with_state(self.clone());
         Ok(tokio::spawn(async move {
             // It serves until the task is aborted.

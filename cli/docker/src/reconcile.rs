@@ -52,9 +52,9 @@ impl<'a> Reconciler<'a> {
         let mut manager = session.manager().await?;
         let mut facts = ClusterFacts::default();
         match manager.seal_recipient().await {
-            Ok(receiver) => {
-                facts.level = receiver.level;
-                facts.knows_origins = receiver.knows_origins;
+            Ok(recipient) => {
+                facts.level = recipient.level;
+                facts.knows_origins = recipient.knows_origins;
             }
             // An operator who may only read can still scale a service.
             Err(failure) if failure.grpc_code() == Some(Code::PermissionDenied) => {
@@ -136,30 +136,30 @@ impl<'a> Reconciler<'a> {
     pub(crate) async fn undo(&mut self, before: ServicesSnapshot) -> Result<(), Failure> {
         for (name, spec) in before.0 {
             let Some(current) = self.service(&name).await? else { continue };
-            let change = plan::restore(&current, spec.as_ref(), self.can_retain());
-            self.execute_all(&Owner::Swarm, Vec::from_iter(change), &SecretValues::new()).await?;
+            let step = plan::restore(&current, spec.as_ref(), self.can_retain());
+            self.execute_all(&Owner::Swarm, Vec::from_iter(step), &SecretValues::new()).await?;
         }
         Ok(())
     }
 
     /// Removes a secret as Docker would: a service that Docker has removed or updated does not hold it.
     pub(crate) async fn remove_secret(&mut self, secret: &str) -> Result<(), Failure> {
-        let mut removed = remove(&mut self.manager, secret).await;
+        let mut result = remove(&mut self.manager, secret).await;
         // A template may already have been removed with its input.
         if self.session.removes_stack
-            && removed.as_ref().is_err_and(|failure| failure.grpc_code() == Some(Code::NotFound))
+            && result.as_ref().is_err_and(|failure| failure.grpc_code() == Some(Code::NotFound))
         {
             return Ok(());
         }
-        if removed
+        if result
             .as_ref()
             .is_err_and(|failure| failure.grpc_code() == Some(Code::FailedPrecondition))
         {
             self.session.cleanups.finished().await;
             self.release_secret(secret).await?;
-            removed = remove(&mut self.manager, secret).await;
+            result = remove(&mut self.manager, secret).await;
         }
-        if let Some(warning) = lost_rollback_warning(&removed?) {
+        if let Some(warning) = lost_rollback_warning(&result?) {
             self.session.warn(&warning);
         }
         Ok(())
@@ -225,12 +225,13 @@ impl<'a> Reconciler<'a> {
 
     async fn facts_for(&mut self, request: &DockerRequest) -> Result<ClusterFacts, Failure> {
         let mut facts = self.facts.clone();
-        let own = request
+        let candidates = request
             .secrets
             .iter()
             .flat_map(|secret| plan::candidates(&request.owner, &secret.name));
         let files = request.services.iter().flat_map(|service| &service.wanted.files);
-        for name in own.chain(files.map(|file| file.secret.clone())).collect::<BTreeSet<_>>() {
+        for name in candidates.chain(files.map(|file| file.secret.clone())).collect::<BTreeSet<_>>()
+        {
             if let Some(found) = self.secret(&name).await? {
                 facts.secrets.insert(name, found);
             }
@@ -253,10 +254,9 @@ impl<'a> Reconciler<'a> {
         steps: Vec<PlanStep>,
         values: &SecretValues,
     ) -> Result<(), Failure> {
-        for change in steps {
-            if self.session.dry_run.is_none() || matches!(change, PlanStep::RequireSameValue { .. })
-            {
-                self.execute(owner, change, values).await?;
+        for step in steps {
+            if self.session.dry_run.is_none() || matches!(step, PlanStep::RequireSameValue { .. }) {
+                self.execute(owner, step, values).await?;
             }
         }
         Ok(())
@@ -265,15 +265,15 @@ impl<'a> Reconciler<'a> {
     async fn execute(
         &mut self,
         owner: &Owner,
-        change: PlanStep,
+        step: PlanStep,
         values: &SecretValues,
     ) -> Result<(), Failure> {
         let api = &mut self.manager.api;
-        match change {
+        match step {
             PlanStep::Warn(text) => self.session.warn(&text),
-            PlanStep::RequireSameValue { value, secret, only_if_used, refusal } => {
+            PlanStep::RequireSameValue { docker_name, secret, only_if_used, refusal } => {
                 let request = v1::ApplySecretsRequest { dry_run: true, ..self.apply_request() };
-                let item = (secret.id.clone(), required_value(values, &value)?);
+                let item = (secret.id.clone(), required_value(values, &docker_name)?);
                 let applied = apply(&mut self.manager, [Ok(item)], request).await?;
                 let has_changed =
                     applied.iter().any(|result| result.change == secrets::SecretChange::Rotated);
@@ -281,17 +281,18 @@ impl<'a> Reconciler<'a> {
                     return Err(refused(&refusal.0));
                 }
             }
-            PlanStep::CreateSecret { value, name, labels } => {
-                let secret =
-                    self.create_secret(&name, labels, required_value(values, &value)?).await?;
+            PlanStep::CreateSecret { docker_name, name, labels } => {
+                let secret = self
+                    .create_secret(&name, labels, required_value(values, &docker_name)?)
+                    .await?;
                 self.report(&AppliedSecret {
                     secret,
                     change: secrets::SecretChange::Created,
                     inputs: Vec::new(),
                 });
             }
-            PlanStep::WriteTemplate { value, name, request } => {
-                self.write_template(name, required_value(values, &value)?, request).await?;
+            PlanStep::WriteTemplate { docker_name, name, request } => {
+                self.write_template(name, required_value(values, &docker_name)?, request).await?;
             }
             PlanStep::LabelSecret(request) => drop(api.update_secret(request).await?),
             PlanStep::ApplyValues(secrets) => self.apply_values(secrets, values).await?,
@@ -324,9 +325,9 @@ impl<'a> Reconciler<'a> {
         value: &SecretBytes,
     ) -> Result<v1::SecretChanged, Failure> {
         if self.facts.knows_origins && plan::describe_owner(&labels).is_some() {
-            let taken =
+            let imported =
                 ImportedVersions::default().with(self.origin(), keyhole_domain::Version::FIRST);
-            labels.insert(ImportedVersions::LABEL.to_owned(), taken.to_string());
+            labels.insert(ImportedVersions::LABEL.to_owned(), imported.to_string());
         }
         let value =
             Some(self.manager.seal_recipient().await?.seal(SealPurpose::Create, name, value)?);

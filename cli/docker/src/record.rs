@@ -27,8 +27,8 @@ impl FileAccess {
 
     /// Takes uid, gid and mode from `other` where `mask` is true.
     pub(crate) fn overlay(self, other: Self, mask: [bool; 3]) -> Self {
-        let [own, other] = [self, other].map(<[u32; 3]>::from);
-        std::array::from_fn(|index| if mask[index] { other[index] } else { own[index] }).into()
+        let [base, other] = [self, other].map(<[u32; 3]>::from);
+        std::array::from_fn(|index| if mask[index] { other[index] } else { base[index] }).into()
     }
 
     /// Which of uid, gid and mode are different in `other`.

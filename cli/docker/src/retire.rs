@@ -25,8 +25,9 @@ pub(crate) async fn retire_unused(
     if used.len() == others.len() {
         return Ok(());
     }
-    let has_volume =
-        |all: &[String], service: &str| all.iter().any(|volume| is_volume_of(volume, service));
+    let has_volume = |volumes: &[String], service: &str| {
+        volumes.iter().any(|volume| is_volume_of(volume, service))
+    };
     let mut reconciler = Reconciler::for_project(session).await?;
     retire(&mut reconciler, project, |service| {
         has_volume(&others, service) && !has_volume(&used, service)
@@ -65,8 +66,9 @@ pub(crate) async fn retire(
     project: &String,
     is_gone: impl Fn(&str) -> bool,
 ) -> Result<(), Failure> {
-    let all = reconciler.manager.api.list_services(v1::ListRequest {}).await?.into_inner().services;
-    let names: BTreeSet<String> = all
+    let all_services =
+        reconciler.manager.api.list_services(v1::ListRequest {}).await?.into_inner().services;
+    let names: BTreeSet<String> = all_services
         .into_iter()
         .filter(|service| {
             service

@@ -139,8 +139,8 @@ pub(crate) async fn update(
 
 /// The Swarm's service with exactly this name. The engine would also match an id prefix.
 async fn find_by_name(session: &DockerSession, name: &str) -> Result<Option<Value>, Failure> {
-    let all = session.engine.list("/services", &serde_json::json!({"name": [name]})).await?;
-    Ok(items(&all).iter().find(|service| service["Spec"]["Name"] == name).cloned())
+    let services = session.engine.list("/services", &serde_json::json!({"name": [name]})).await?;
+    Ok(items(&services).iter().find(|service| service["Spec"]["Name"] == name).cloned())
 }
 
 /// Refuses what Keyhole cannot deliver, and gives each secret the id and the name that it has in Keyhole.
@@ -210,15 +210,15 @@ fn references_secret(config: &Value) -> bool {
 fn warnings(name: &str, next: &SwarmSpec, old: Option<&SwarmSpec>) -> Vec<String> {
     let mut warnings = Vec::new();
     let secrets_changed = old.is_some_and(|old| old.secrets != next.secrets);
-    let foreign = spec::unsupported_constraints(&next.spec);
-    if !foreign.is_empty()
+    let unsupported = spec::unsupported_constraints(&next.spec);
+    if !unsupported.is_empty()
         && (secrets_changed
-            || old.is_none_or(|old| spec::unsupported_constraints(&old.spec) != foreign))
+            || old.is_none_or(|old| spec::unsupported_constraints(&old.spec) != unsupported))
     {
         warnings.push(format!(
             "Keyhole knows the host names of the Swarm's nodes, but not {}: each of its nodes can get the secrets of \
              {name}. Limit them with 'keyhole service update {name} --constraint-add node.labels.KEY==VALUE'",
-            foreign.join(" and ")
+            unsupported.join(" and ")
         ));
     }
     if secrets_changed && next.spec["UpdateConfig"]["FailureAction"] == "rollback" {
@@ -251,8 +251,8 @@ async fn change_both(
         return Ok(response);
     }
     edit_response(response, |value| {
-        let all = items(&value["Warnings"]).iter().cloned();
-        value["Warnings"] = all.chain(warnings.into_iter().map(Value::from)).collect();
+        let engine_warnings = items(&value["Warnings"]).iter().cloned();
+        value["Warnings"] = engine_warnings.chain(warnings.into_iter().map(Value::from)).collect();
     })
     .await
 }

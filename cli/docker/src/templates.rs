@@ -61,10 +61,10 @@ impl SwarmTemplate {
         let mut input_names = BTreeMap::new();
         if let Owner::Stack(stack) = &self.owner {
             for input in &self.inputs {
-                let own = format!("{stack}_{input}");
-                let is_simulated = session.templates.lock().simulated.contains_key(&own);
-                if is_simulated || reconciler.secret(&own).await?.is_some() {
-                    input_names.insert(input.clone(), own);
+                let qualified_name = format!("{stack}_{input}");
+                let is_simulated = session.templates.lock().simulated.contains_key(&qualified_name);
+                if is_simulated || reconciler.secret(&qualified_name).await?.is_some() {
+                    input_names.insert(input.clone(), qualified_name);
                 }
             }
         }

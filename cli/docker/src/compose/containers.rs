@@ -39,9 +39,9 @@ pub(crate) async fn create(
     let (mut parts, body) = request.into_parts();
     let mut container = read_json(body).await?;
     let name = text(&container["Labels"][SERVICE_LABEL]).to_owned();
-    let is_own = container["Labels"][PROJECT_LABEL] == project.model.name;
-    let service = if is_own { project.model.service(&name)? } else { None };
-    if is_own && let Some(file) = &project.override_file {
+    let is_in_project = container["Labels"][PROJECT_LABEL] == project.model.name;
+    let service = if is_in_project { project.model.service(&name)? } else { None };
+    if is_in_project && let Some(file) = &project.override_file {
         // Other tools find the project's files by this label.
         let files: Vec<&str> = text(&container["Labels"][CONFIG_FILES_LABEL])
             .split(',')

@@ -22,8 +22,8 @@ impl ProjectModel {
         if labels[PROJECT_LABEL] != self.name || is_one_off(labels) {
             return None;
         }
-        let mut all = self.services.values().flatten().flat_map(ComposeService::databases);
-        all.find(|database| labels[SERVICE_LABEL] == database.service)
+        let mut databases = self.services.values().flatten().flat_map(ComposeService::databases);
+        databases.find(|database| labels[SERVICE_LABEL] == database.service)
     }
 
     /// Checks the databases that these services are or use, and sets up those that run already.

@@ -16,20 +16,20 @@ pub(super) struct Settings<'a> {
 
 impl<'a> Settings<'a> {
     /// The settings of a service, of a secret, or of a service's use of a secret.
-    pub(super) fn from_parent(parent: &'a Value, known: &[&str]) -> Result<Self, String> {
+    pub(super) fn from_parent(parent: &'a Value, valid_keys: &[&str]) -> Result<Self, String> {
         if let Some(key) = misspelt_key(parent) {
             return Err(format!("unknown key {key:?}: write {KEY}"));
         }
-        Self::new(KEY.to_owned(), &parent[KEY], known)
+        Self::new(KEY.to_owned(), &parent[KEY], valid_keys)
     }
 
-    pub(super) fn new(path: String, value: &'a Value, known: &[&str]) -> Result<Self, String> {
-        let keys = known.join(", ");
+    pub(super) fn new(path: String, value: &'a Value, valid_keys: &[&str]) -> Result<Self, String> {
+        let keys = valid_keys.join(", ");
         if !value.is_null() && !value.is_object() {
             return Err(format!("{path} must be a mapping; its keys are: {keys}"));
         }
         let mut given = value.as_object().into_iter().flat_map(Map::keys);
-        match given.find(|key| !known.contains(&key.as_str())) {
+        match given.find(|key| !valid_keys.contains(&key.as_str())) {
             Some(key) => Err(format!("{path} has the unknown key {key:?}; its keys are: {keys}")),
             None => Ok(Self { path, value }),
         }

@@ -80,8 +80,8 @@ impl ProjectModel {
         let name = text(&config["name"]).to_owned();
         let mut services = BTreeMap::new();
         let mut names = BTreeMap::new();
-        let all = config["services"].as_object().into_iter().flatten();
-        for (key, service) in all {
+        let definitions = config["services"].as_object().into_iter().flatten();
+        for (key, service) in definitions {
             let name_in_keyhole = keyhole_name(&name, key);
             let added = added.get(&name_in_keyhole).map_or(&[][..], Vec::as_slice);
             if items(&service["secrets"]).is_empty()
@@ -193,9 +193,9 @@ impl ComposeService {
                 .map_err(|error| format!("deploy.update_config.monitor: {error}"))?,
             ..Default::default()
         };
-        let added = added
-            .iter()
-            .filter(|added| !locations.iter().any(|own| own.target.conflicts_with(&added.target)));
+        let added = added.iter().filter(|added| {
+            !locations.iter().any(|listed| listed.target.conflicts_with(&added.target))
+        });
         let volumes = layout::volumes(
             &project_volume(&name_in_keyhole),
             &Vec::from_iter(locations.iter().chain(added)),
@@ -271,11 +271,12 @@ fn on_rotate(service: &Value, settings: &Settings<'_>) -> Result<Option<String>,
 }
 
 /// Docker would show the secrets of both services, but a container has only one volume at `/run/secrets`.
-fn check_volumes_from(service: &Value, all: &Value) -> Result<(), String> {
-    let own = items(&service["secrets"]);
+fn check_volumes_from(service: &Value, services: &Value) -> Result<(), String> {
+    let listed_secrets = items(&service["secrets"]);
     for entry in items(&service["volumes_from"]) {
         let Some(other) = text(entry).split(':').next() else { continue };
-        if items(&all[other]["secrets"]).iter().any(|secret| !own.contains(secret)) {
+        if items(&services[other]["secrets"]).iter().any(|secret| !listed_secrets.contains(secret))
+        {
             return Err(format!(
                 "its own secrets would hide those from 'volumes_from: {other}': add these to its 'secrets'"
             ));

@@ -296,8 +296,9 @@ async fn remove_secrets(
     project: &str,
     config: Option<&Value>,
 ) -> Result<(), Failure> {
-    let all = reconciler.manager.api.list_secrets(v1::ListRequest {}).await?.into_inner().secrets;
-    let mut secrets = Vec::from_iter(&all);
+    let all_secrets =
+        reconciler.manager.api.list_secrets(v1::ListRequest {}).await?.into_inner().secrets;
+    let mut secrets = Vec::from_iter(&all_secrets);
     secrets.retain(|secret| {
         secret.labels.get(PROJECT_LABEL).is_some_and(|owner| owner == project)
             && !config.is_some_and(|config| is_external(config, &secret.name))
@@ -307,5 +308,5 @@ async fn remove_secrets(
     for secret in secrets {
         session.warn_if_failed(reconciler.remove_secret(&secret.id).await);
     }
-    database::remove_unused(session, project, &all).await
+    database::remove_unused(session, project, &all_secrets).await
 }

@@ -36,7 +36,7 @@ async fn read_variable(
     name: &str,
     variable: &str,
 ) -> Result<SecretBytes, Failure> {
-    let failed = |reason: &dyn std::fmt::Display| {
+    let to_failure = |reason: &dyn std::fmt::Display| {
         read_error(name, &format!("the variable {variable}"), reason)
     };
     let value = match std::env::var_os(variable) {
@@ -44,10 +44,10 @@ async fn read_variable(
         None => resolver.variable(variable).await?.map(String::into_bytes),
     };
     let mut value = value.ok_or_else(|| {
-        failed(&"it is not set: set it, or add it to the file .env of the main project")
+        to_failure(&"it is not set: set it, or add it to the file .env of the main project")
     })?;
-    check_value_len(value.len().max(1) as u64).map_err(|error| failed(&error))?;
-    SecretBytes::copy_from(&mut value).map_err(|error| failed(&error))
+    check_value_len(value.len().max(1) as u64).map_err(|error| to_failure(&error))?;
+    SecretBytes::copy_from(&mut value).map_err(|error| to_failure(&error))
 }
 
 pub(super) fn read_file(name: &str, path: &str) -> Result<SecretBytes, Failure> {
@@ -70,6 +70,6 @@ pub(super) fn file_access(file: &Metadata) -> FileAccess {
     FileAccess { uid: file.uid(), gid: file.gid(), mode: file.mode() & 0o777 }
 }
 
-fn read_error(name: &str, what: &str, reason: &dyn std::fmt::Display) -> Failure {
-    Failure::new(format!("secret {name}: cannot read {what}: {reason}")).about(name)
+fn read_error(name: &str, location: &str, reason: &dyn std::fmt::Display) -> Failure {
+    Failure::new(format!("secret {name}: cannot read {location}: {reason}")).about(name)
 }

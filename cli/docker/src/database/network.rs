@@ -75,13 +75,13 @@ fn subnet(network: &Value) -> Option<Ipv4Addr> {
 }
 
 async fn create(engine: &DockerEngine, name: &str, bridge: &str) -> Result<Ipv4Addr, Failure> {
-    let all = engine.get("/networks").await?.unwrap_or_default();
-    let taken: Vec<Ipv4Addr> = items(&all).iter().filter_map(subnet).collect();
+    let networks = engine.get("/networks").await?.unwrap_or_default();
+    let used_subnets: Vec<Ipv4Addr> = items(&networks).iter().filter_map(subnet).collect();
     // Start at a hashed offset, so that projects that start together try different subnets.
     let start = u32::from_str_radix(&digest(name), 16).map_err(Failure::new)? % SUBNETS;
     let free = (start..start + SUBNETS)
         .map(|number| Ipv4Addr::from_bits(FIRST_SUBNET.to_bits() + 4 * (number % SUBNETS)))
-        .find(|subnet| !taken.contains(subnet))
+        .find(|subnet| !used_subnets.contains(subnet))
         .ok_or_else(|| {
             Failure::new("no address is free for its network: run 'docker network prune'")
         })?;

@@ -72,9 +72,9 @@ impl LocalRotator {
     ) -> Result<(), Failure> {
         let secret = &registration.secret;
         let before = rotation(manager, secret).await?;
-        let works = accepts_current(registration, section, &before).await?;
+        let is_accepted = accepts_current(registration, section, &before).await?;
         let is_written = fs::read_to_string(path(secret)).is_ok_and(|written| written == text);
-        if works
+        if is_accepted
             && is_written
             && before.problem.is_empty()
             && systemctl(&["is-active"]).await.is_ok()
@@ -85,7 +85,7 @@ impl LocalRotator {
         systemctl(&["enable"]).await?;
         // At its start, the rotator compares each server with what Keyhole knows.
         systemctl(&["restart"]).await?;
-        if works { Ok(()) } else { wait_for_version(manager, secret, before.current).await }
+        if is_accepted { Ok(()) } else { wait_for_version(manager, secret, before.current).await }
     }
 
     pub(super) async fn remove(&self, secret: &SecretName) -> Result<(), Failure> {
@@ -116,41 +116,42 @@ async fn rotation(
     manager: &mut ManagerClient,
     secret: &SecretName,
 ) -> Result<v1::RotationInfo, Failure> {
-    let all = manager.api.list_rotations(v1::ListRequest {}).await?.into_inner().rotations;
-    Ok(all.into_iter().find(|rotation| rotation.name == secret.as_str()).unwrap_or_default())
+    let rotations = manager.api.list_rotations(v1::ListRequest {}).await?.into_inner().rotations;
+    Ok(rotations.into_iter().find(|rotation| rotation.name == secret.as_str()).unwrap_or_default())
 }
 
 /// Queries the server as the rotator will, so that this also fails if the rotator could not log in.
 async fn accepts_current(
     registration: &Registration,
     section: &Section,
-    known: &v1::RotationInfo,
+    rotation: &v1::RotationInfo,
 ) -> Result<bool, Failure> {
     let sources = SourcePaths::default().with_wrapper(registration.task_prefix());
-    let ids = known.credentials.iter().map(|credential| credential.id.clone()).collect();
+    let ids = rotation.credentials.iter().map(|credential| credential.id.clone()).collect();
     let request = ListRequest { known: ids, settings: section.settings.clone() };
     let listed = source::call(&sources, &section.source, &request)
         .await
         .map_err(|error| Failure::new(format!("the rotator cannot use the database: {error}")))?;
-    let is_refused =
-        differences(known, &listed).iter().any(|found| matches!(found, Difference::Refused { .. }));
-    Ok(known.current != 0 && !is_refused)
+    let is_refused = differences(rotation, &listed)
+        .iter()
+        .any(|found| matches!(found, Difference::Refused { .. }));
+    Ok(rotation.current != 0 && !is_refused)
 }
 
 async fn wait_for_version(
     manager: &mut ManagerClient,
     secret: &SecretName,
-    old: u64,
+    old_version: u64,
 ) -> Result<(), Failure> {
     let started = Instant::now();
     loop {
-        let known = rotation(manager, secret).await?;
-        if known.current != old {
+        let latest = rotation(manager, secret).await?;
+        if latest.current != old_version {
             return Ok(());
         }
         if started.elapsed() > CREDENTIAL_TIMEOUT {
             let reason =
-                if known.problem.is_empty() { "it reports no problem" } else { &known.problem };
+                if latest.problem.is_empty() { "it reports no problem" } else { &latest.problem };
             return Err(Failure::new(format!(
                 "the rotator has created no credential ({reason}): see 'journalctl -u {UNIT}'"
             )));

@@ -37,14 +37,14 @@ pub(super) async fn ensure(engine: &DockerEngine, image: &Value) -> Result<Strin
 }
 
 async fn check_architecture(engine: &DockerEngine) -> Result<(), Failure> {
-    let own = match std::env::consts::ARCH {
+    let launcher_arch = match std::env::consts::ARCH {
         "x86_64" => "amd64",
         "aarch64" => "arm64",
         _ => return Ok(()),
     };
     match engine.get("/version").await?.unwrap_or_default()["Arch"].as_str() {
-        Some(other) if other != own => Err(refused(&format!(
-            "variables need the launcher, which is built for {own}, but the engine runs on {other}: run this \
+        Some(other) if other != launcher_arch => Err(refused(&format!(
+            "variables need the launcher, which is built for {launcher_arch}, but the engine runs on {other}: run this \
              command on the engine's machine"
         ))),
         _ => Ok(()),

@@ -59,9 +59,9 @@ pub(super) fn plan(
             )));
         }
         let candidates = candidates(&request.owner, &wanted.name);
-        let own = find_owned(request, &candidates, facts);
-        let free = candidates.iter().find(|name| !facts.secrets.contains_key(*name));
-        let name = match (own, free) {
+        let owned = find_owned(request, &candidates, facts);
+        let free_name = candidates.iter().find(|name| !facts.secrets.contains_key(*name));
+        let name = match (owned, free_name) {
             (Some(secret), _) if wanted.kind == SecretKind::Generated => {
                 steps.extend(detach_from_file(&request.owner, secret));
                 &secret.name
@@ -77,24 +77,24 @@ pub(super) fn plan(
                 )));
             }
             (Some(secret), _) => {
-                if update(&request.owner, wanted, secret, facts, steps) {
+                if plan_update(&request.owner, wanted, secret, facts, steps) {
                     to_apply.insert(wanted.name.clone(), secret.id.clone());
                 }
                 &secret.name
             }
             (None, Some(name)) => {
-                create(&request.owner, wanted, name, facts, steps);
+                plan_create(&request.owner, wanted, name, facts, steps);
                 name
             }
             (None, None) => {
-                steps.push(share(&request.owner, wanted, facts)?);
+                steps.push(plan_sharing(&request.owner, wanted, facts)?);
                 &wanted.name
             }
         };
         if let SecretKind::Template { inputs } = &wanted.kind
             && wanted.trigger != UpdateTrigger::AlreadyApplied
         {
-            templates.push((wanted, inputs, own.is_some()));
+            templates.push((wanted, inputs, owned.is_some()));
         }
         names.insert(wanted.name.clone(), name.clone());
     }
@@ -123,7 +123,7 @@ fn template_step(
         ..Default::default()
     };
     let name = names[&wanted.name].clone();
-    PlanStep::WriteTemplate { value: wanted.name.clone(), name, request }
+    PlanStep::WriteTemplate { docker_name: wanted.name.clone(), name, request }
 }
 
 /// Finds the candidate that the request's owner may write.
@@ -204,7 +204,7 @@ fn labels_with_owner(owner: &Owner, wanted: &WantedSecret) -> BTreeMap<String, S
     labels
 }
 
-fn create(
+fn plan_create(
     owner: &Owner,
     wanted: &WantedSecret,
     name: &str,
@@ -222,7 +222,7 @@ fn create(
     if let SecretKind::Value { .. } | SecretKind::Generated = wanted.kind {
         let labels = labels_with_owner(owner, wanted);
         steps.push(PlanStep::CreateSecret {
-            value: wanted.name.clone(),
+            docker_name: wanted.name.clone(),
             name: name.to_owned(),
             labels,
         });
@@ -230,7 +230,7 @@ fn create(
 }
 
 /// Plans the labels of an owned secret, and returns whether to apply its value.
-fn update(
+fn plan_update(
     owner: &Owner,
     wanted: &WantedSecret,
     secret: &v1::SecretInfo,
@@ -277,16 +277,21 @@ fn update(
                 "secret {name} has another value now, and 'run' would give it to the other containers, too: type \
                  'keyhole docker compose up -d' if they should get it, or run it in a project of its own with -p NAME"
             ));
-            let value = wanted.name.clone();
+            let docker_name = wanted.name.clone();
             let secret = Box::new(secret.clone());
-            steps.push(PlanStep::RequireSameValue { value, secret, only_if_used: true, refusal });
+            steps.push(PlanStep::RequireSameValue {
+                docker_name,
+                secret,
+                only_if_used: true,
+                refusal,
+            });
             true
         }
     }
 }
 
 /// A stack may use an operator's secret with the same value, as under Docker, but never changes it.
-fn share(
+fn plan_sharing(
     owner: &Owner,
     wanted: &WantedSecret,
     facts: &ClusterFacts,
@@ -304,7 +309,7 @@ fn share(
             }
             let secret = Box::new(secret.clone());
             Ok(PlanStep::RequireSameValue {
-                value: name.clone(),
+                docker_name: name.clone(),
                 secret,
                 only_if_used: false,
                 refusal,

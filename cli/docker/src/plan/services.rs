@@ -213,8 +213,8 @@ fn with_machine(
     machine: &EngineMachine,
 ) -> Vec<String> {
     match (machines(before, spec), &machine.node) {
-        (Some(all), Some(node)) if !all.contains(&node.as_str()) => {
-            vec![format!("{MACHINES_PREFIX}{},{node}", all.join(","))]
+        (Some(hostnames), Some(node)) if !hostnames.contains(&node.as_str()) => {
+            vec![format!("{MACHINES_PREFIX}{},{node}", hostnames.join(","))]
         }
         _ => before.constraints.clone(),
     }
@@ -292,10 +292,12 @@ fn retire(
     steps: &mut Vec<PlanStep>,
 ) {
     let mut spec = found.spec.clone().unwrap_or_default();
-    let mut others = machines(&record, &spec).unwrap_or_default();
-    others.retain(|machine| facts.machine.node.as_deref().is_some_and(|own| own != *machine));
-    if !others.is_empty() {
-        let list = format!("{MACHINES_PREFIX}{}", others.join(","));
+    let mut other_machines = machines(&record, &spec).unwrap_or_default();
+    other_machines.retain(|machine| {
+        facts.machine.node.as_deref().is_some_and(|this_machine| this_machine != *machine)
+    });
+    if !other_machines.is_empty() {
+        let list = format!("{MACHINES_PREFIX}{}", other_machines.join(","));
         spec.constraints.retain(|constraint| !record.constraints.contains(constraint));
         spec.constraints.push(list.clone());
         record.constraints = vec![list];
@@ -343,7 +345,7 @@ fn is_unmodified(grant: &v1::GrantInfo, file: &WantedFile, is_adopted: bool) -> 
 }
 
 fn has_operator_settings(record: &ServiceRecord, spec: &v1::SpecInfo) -> bool {
-    let ours = [PROJECT_LABEL, STACK_LABEL, SWARM_LABEL, RECORD_LABEL, OnRotate::LABEL];
+    let managed_labels = [PROJECT_LABEL, STACK_LABEL, SWARM_LABEL, RECORD_LABEL, OnRotate::LABEL];
     let update =
         UpdateConfig { parallelism: record.parallelism, monitor_millis: record.monitor_millis };
     !record.files.is_empty()
@@ -351,7 +353,7 @@ fn has_operator_settings(record: &ServiceRecord, spec: &v1::SpecInfo) -> bool {
         || !spec.grants.is_empty()
         || BTreeSet::from_iter(&spec.constraints) != BTreeSet::from_iter(&record.constraints)
         || spec.labels.get(OnRotate::LABEL) != record.on_rotate.as_ref()
-        || spec.labels.keys().any(|key| !ours.contains(&key.as_str()))
+        || spec.labels.keys().any(|key| !managed_labels.contains(&key.as_str()))
 }
 
 /// Revokes a secret from a retired service, so that the secret can be removed. Other services keep it.
@@ -391,9 +393,10 @@ pub(crate) fn release_secret(service: &v1::ServiceInfo, secret: &str) -> Vec<Pla
     }
     set_label(&mut spec, RECORD_LABEL, record.label());
     // The second update makes the previous spec forget the secret, even if it was pinned.
-    let again = v1::UpdateServiceRequest { service: service.id.clone(), ..Default::default() };
+    let empty_update =
+        v1::UpdateServiceRequest { service: service.id.clone(), ..Default::default() };
     steps.extend(update(service, &spec, false));
-    steps.push(PlanStep::UpdateService(again));
+    steps.push(PlanStep::UpdateService(empty_update));
     steps
 }
 

@@ -128,25 +128,25 @@ impl ClusterFacts {
     }
 }
 
-/// One step of a plan. `value` is Docker's name of the secret whose value the step needs.
+/// One step of a plan. `docker_name` is Docker's name of the secret whose value the step needs.
 #[derive(Debug, Clone, PartialEq)]
 pub(crate) enum PlanStep {
     Warn(String),
     /// Refuses the command if the value has changed; with `only_if_used`, only if a container uses it.
     RequireSameValue {
-        value: String,
+        docker_name: String,
         secret: Box<v1::SecretInfo>,
         only_if_used: bool,
         refusal: PlanRefusal,
     },
     CreateSecret {
-        value: String,
+        docker_name: String,
         name: String,
         labels: BTreeMap<String, String>,
     },
     /// With `dry_run` in the request, a changed template refuses the command.
     WriteTemplate {
-        value: String,
+        docker_name: String,
         name: String,
         request: v1::ApplySecretsRequest,
     },
