@@ -110,21 +110,22 @@ impl CredentialBundle {
 
     /// Reads a credentials file. Returns an error if users other than the file's owner can read it.
     pub fn read(path: &Path) -> Result<Self, Failure> {
-        let shown = path.display();
-        let failed = |error: io::Error| Failure::new(format!("cannot read {shown}: {error}"));
-        let mode = fs::metadata(path).map_err(failed)?.mode();
+        let file_name = path.display();
+        let to_failure =
+            |error: io::Error| Failure::new(format!("cannot read {file_name}: {error}"));
+        let mode = fs::metadata(path).map_err(to_failure)?.mode();
         if mode & 0o077 != 0 {
             return Err(Failure::new(format!(
-                "{shown} has an operator's key, but other users can read it; run 'chmod 600' on the file"
+                "{file_name} has an operator's key, but other users can read it; run 'chmod 600' on the file"
             )));
         }
-        let mut text = fs::read_to_string(path).map_err(failed)?;
+        let mut text = fs::read_to_string(path).map_err(to_failure)?;
         let bundle = toml::from_str::<Self>(&text).map_err(|error| {
             // Do not show the message of the TOML library. It may quote a line of the file, and
             // this line could be the private key.
             let line = error.span().map_or(1, |span| text[..span.start].matches('\n').count() + 1);
             Failure::new(format!(
-                "{shown}, line {line}: this is not a credentials file from 'keyhole operator create'"
+                "{file_name}, line {line}: this is not a credentials file from 'keyhole operator create'"
             ))
         });
         text.zeroize();
@@ -132,7 +133,7 @@ impl CredentialBundle {
         match bundle.format {
             FORMAT => Ok(bundle),
             other => Err(Failure::new(format!(
-                "{shown} has format {other}, this keyhole knows format {FORMAT}; use a newer keyhole"
+                "{file_name} has format {other}, this keyhole knows format {FORMAT}; use a newer keyhole"
             ))),
         }
     }
@@ -143,7 +144,7 @@ impl CredentialBundle {
         let target = fs::read_link(path).map(|target| path.with_file_name(target));
         let path = target.as_deref().unwrap_or(path);
         let new = path.with_extension("new");
-        let failed =
+        let to_failure =
             |error: io::Error| Failure::new(format!("cannot write {}: {error}", path.display()));
         let _ = fs::remove_file(&new);
         let mut file = NewCredentialsFile::create(&new)?;
@@ -152,9 +153,9 @@ impl CredentialBundle {
         if let Ok(old) = fs::symlink_metadata(path)
             && rustix::process::geteuid().is_root()
         {
-            fchown(&file.file, Some(old.uid()), Some(old.gid())).map_err(failed)?;
+            fchown(&file.file, Some(old.uid()), Some(old.gid())).map_err(to_failure)?;
         }
-        fs::rename(&new, path).map_err(failed)?;
+        fs::rename(&new, path).map_err(to_failure)?;
         file.keep();
         Ok(())
     }

@@ -91,18 +91,18 @@ pub(crate) async fn manager_over_tls(
 ) -> Result<ManagerConnection, Vec<UnusableManager>> {
     const NEXT_MANAGER_DELAY: Duration = Duration::from_millis(300);
     let mut attempts = JoinSet::new();
-    let mut failed = Vec::new();
+    let mut errors = Vec::new();
     let mut remaining = addresses.iter().cloned();
     loop {
         if let Some(address) = remaining.next() {
             attempts.spawn(connect_and_probe(address, live.clone()));
         }
         tokio::select! {
-            done = attempts.join_next() => match done {
+            joined = attempts.join_next() => match joined {
                 Some(Ok(Ok(connection))) => return Ok(connection),
-                Some(Ok(Err(error))) => failed.push(error),
+                Some(Ok(Err(error))) => errors.push(error),
                 Some(Err(_)) => {}
-                None => return Err(failed),
+                None => return Err(errors),
             },
             () = sleep(NEXT_MANAGER_DELAY), if remaining.len() > 0 => {}
         }

@@ -238,14 +238,15 @@ impl Context {
     /// Connects to the context's managers, and uses the first one that accepts requests.
     pub(crate) async fn connect(&self) -> Result<(Channel, Exporter), Failure> {
         let live = self.bundle.tls().map_err(|reason| self.unusable(&reason))?;
-        let expires_at = live.identity().map_or(0, |own| own.subject().not_after) * 1_000_000_000;
+        let expires_at_nanos =
+            live.identity().map_or(0, |identity| identity.subject().not_after) * 1_000_000_000;
         let now = time::now();
-        if expires_at < now {
+        if expires_at_nanos < now {
             return Err(Failure::new(format!(
                 "the certificate of context {} expired {}; ask an administrator to remove operator {} and create it again \
                  (or is this machine's clock wrong?)",
                 self.name,
-                time::until(expires_at, now).to_lowercase(),
+                time::until(expires_at_nanos, now).to_lowercase(),
                 self.bundle.operator
             )));
         }

@@ -61,7 +61,7 @@ impl SealRecipient {
     /// `exporter` binds the values to a TLS connection. It is `None` on a unix socket.
     pub fn new(key: &v1::SealKey, exporter: Option<&[u8; 32]>) -> Result<Self, Failure> {
         let unusable =
-            |what: String| Failure::new(format!("the manager's seal key is unusable: {what}"));
+            |reason: String| Failure::new(format!("the manager's seal key is unusable: {reason}"));
         let cluster: ClusterId = key.cluster.parse().map_err(|e| unusable(format!("{e}")))?;
         let public = EdgePublicKey::try_from(key.public_key.as_ref())
             .map_err(|e| unusable(e.to_string()))?;
@@ -91,7 +91,7 @@ impl SealRecipient {
 
     /// Seals the values of one request, which has them in this order.
     pub(crate) fn sequence(&self, purpose: SealPurpose) -> SealSequence<'_> {
-        SealSequence { recipient: self, purpose, context: None }
+        SealSequence { recipient: self, purpose, sealer: None }
     }
 }
 
@@ -99,7 +99,7 @@ impl SealRecipient {
 pub(crate) struct SealSequence<'a> {
     recipient: &'a SealRecipient,
     purpose: SealPurpose,
-    context: Option<StreamSealer>,
+    sealer: Option<StreamSealer>,
 }
 
 impl SealSequence<'_> {
@@ -111,7 +111,7 @@ impl SealSequence<'_> {
     ) -> Result<v1::SealedInput, Failure> {
         self.seal_next(name, value).map_err(|error| {
             let purpose = self.purpose;
-            let what = match purpose {
+            let message = match purpose {
                 SealPurpose::Create | SealPurpose::Rotate | SealPurpose::Apply => {
                     format!("secret {name}: cannot seal its value")
                 }
@@ -119,19 +119,19 @@ impl SealSequence<'_> {
                     format!("cannot seal the {name}")
                 }
             };
-            Failure::new(format!("{what}: {error}"))
+            Failure::new(format!("{message}: {error}"))
         })
     }
 
     fn seal_next(&mut self, name: &str, value: &SecretBytes) -> Result<v1::SealedInput, SealError> {
         let aad = Aad::new().text(self.purpose.label()).text(name);
         let SealRecipient { key, info, sequences, .. } = self.recipient;
-        let (mut context, enc) = match self.context.take() {
-            Some(context) if *sequences => (context, Vec::new()),
+        let (mut sealer, enc) = match self.sealer.take() {
+            Some(sealer) if *sequences => (sealer, Vec::new()),
             _ => StreamSealer::new(key, info)?,
         };
-        let ciphertext = context.seal(&aad, value)?.into();
-        self.context = Some(context);
+        let ciphertext = sealer.seal(&aad, value)?.into();
+        self.sealer = Some(sealer);
         Ok(v1::SealedInput { enc: enc.into(), ciphertext })
     }
 }

@@ -122,15 +122,21 @@ pub async fn apply<V: Borrow<SecretBytes>>(
         manager.require_level(2, "a template").await?;
     }
     let items = seal(&manager.seal_recipient().await?, SealPurpose::Apply, items)?;
-    let refused = refusal_for(&items);
+    let to_failure = refusal_for(&items);
     let applied = manager.api.apply_secrets(v1::ApplySecretsRequest { items, ..request }).await;
-    Ok(applied.map_err(refused)?.into_inner().items.into_iter().map(AppliedSecret::from).collect())
+    Ok(applied
+        .map_err(to_failure)?
+        .into_inner()
+        .items
+        .into_iter()
+        .map(AppliedSecret::from)
+        .collect())
 }
 
 /// Seals the values for one request. Each value is sealed before the next one is read, and none is read
 /// after the request is full.
 pub fn seal<V: Borrow<SecretBytes>>(
-    receiver: &SealRecipient,
+    recipient: &SealRecipient,
     purpose: SealPurpose,
     values: impl IntoIterator<Item = Result<(String, V), Failure>>,
 ) -> Result<Vec<SealedItem>, Failure> {
@@ -138,7 +144,7 @@ pub fn seal<V: Borrow<SecretBytes>>(
     const FRAME_BYTES: usize = 32;
     let values = values.into_iter();
     let (count, _) = values.size_hint();
-    let mut sequence = receiver.sequence(purpose);
+    let mut sequence = recipient.sequence(purpose);
     let mut sealed = Vec::new();
     let mut bytes = 0;
     for value in values {

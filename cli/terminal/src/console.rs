@@ -149,7 +149,7 @@ impl Console {
 
     /// Awaits `work`. If `work` takes longer than 500 ms, a terminal shows what the command waits
     /// for. It also shows for how many seconds the command has waited.
-    pub async fn while_waiting<T>(&mut self, what: &str, work: impl Future<Output = T>) -> T {
+    pub async fn while_waiting<T>(&mut self, subject: &str, work: impl Future<Output = T>) -> T {
         if !self.is_terminal {
             return work.await;
         }
@@ -157,19 +157,19 @@ impl Console {
         let started = Instant::now();
         let mut ticks = tokio::time::interval_at(started + MESSAGE_INTERVAL, MESSAGE_INTERVAL);
         let mut showed_progress = false;
-        let done = loop {
+        let output = loop {
             tokio::select! {
-                done = &mut work => break done,
+                output = &mut work => break output,
                 _ = ticks.tick() => {
                     showed_progress = true;
-                    self.progress(&format!("waiting for {what} ({} s)", started.elapsed().as_secs()));
+                    self.progress(&format!("waiting for {subject} ({} s)", started.elapsed().as_secs()));
                 }
             }
         };
         if showed_progress {
             self.progress("");
         }
-        done
+        output
     }
 
     /// Writes a failure to standard error. `exit` is the exit code for this failure.
@@ -217,16 +217,16 @@ pub async fn for_each<T>(
     names: &[String],
     mut work: impl AsyncFnMut(&mut Console, &str) -> Result<T, Failure>,
 ) -> (Vec<T>, Result<(), Failure>) {
-    let mut done = Vec::new();
+    let mut results = Vec::new();
     let mut outcome = Ok(());
     for name in names {
         match work(console, name).await {
-            Ok(result) => done.push(result),
+            Ok(result) => results.push(result),
             Err(failure) => {
                 console.report(&failure.about(name), 1);
                 outcome = Err(Failure::reported());
             }
         }
     }
-    (done, outcome)
+    (results, outcome)
 }

@@ -25,9 +25,10 @@ pub fn object<T: Default>(examples: &str, datum: fn(&T) -> Datum) -> String {
 
 fn fields(path: &str, datum: &Datum) -> Vec<String> {
     match datum {
-        Datum::Record(all) => {
-            all.iter().flat_map(|(name, datum)| fields(&format!("{path}.{name}"), datum)).collect()
-        }
+        Datum::Record(entries) => entries
+            .iter()
+            .flat_map(|(name, datum)| fields(&format!("{path}.{name}"), datum))
+            .collect(),
         Datum::Unused => Vec::new(),
         _ => vec![path.to_owned()],
     }

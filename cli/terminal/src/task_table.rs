@@ -49,7 +49,7 @@ impl<'a> TaskTable<'a> {
 
     /// Formats the tasks, sorted by service. Running tasks come before ended tasks, and newer tasks
     /// before older tasks.
-    pub fn show(&self, mut tasks: Vec<v1::TaskInfo>, now: u64) -> Result<String, Failure> {
+    pub fn show(&self, mut tasks: Vec<v1::TaskInfo>, now_nanos: u64) -> Result<String, Failure> {
         tasks.sort_by(|a, b| {
             natural::compare(&a.service_name, &b.service_name)
                 .then_with(|| (a.ended_at != 0).cmp(&(b.ended_at != 0)))
@@ -61,7 +61,7 @@ impl<'a> TaskTable<'a> {
         let rows: Vec<_> = tasks
             .iter()
             .filter(|task| self.matches_filters(task))
-            .map(|task| row(task, no_trunc, now))
+            .map(|task| row(task, no_trunc, now_nanos))
             .collect();
         self.listing.show(&rows)
     }
@@ -91,7 +91,7 @@ fn desired_state(task: &v1::TaskInfo) -> &'static str {
     if task.ended_at == 0 { "Running" } else { "Shutdown" }
 }
 
-fn row(task: &v1::TaskInfo, no_trunc: bool, now: u64) -> Datum {
+fn row(task: &v1::TaskInfo, no_trunc: bool, now_nanos: u64) -> Datum {
     let since = match task.ended_at {
         0 => task.claimed_at,
         ended => ended,
@@ -109,7 +109,7 @@ fn row(task: &v1::TaskInfo, no_trunc: bool, now: u64) -> Datum {
         ("DesiredState", desired_state(task).into()),
         (
             "CurrentState",
-            cell(&format!("{} {}", task.state, lowercase_first(&time::ago(since, now)))),
+            cell(&format!("{} {}", task.state, lowercase_first(&time::ago(since, now_nanos)))),
         ),
         ("Error", cell(&task.reason)),
         ("Cgroup", cell(&task.cgroup)),

@@ -157,20 +157,20 @@ fn trim_newline(value: &mut SecretBytes) {
     }
 }
 
-/// Reads a key or a token from the terminal, without showing it, or from standard input. `what` is its
+/// Reads a key or a token from the terminal, without showing it, or from standard input. `label` is its
 /// name in prompts and errors.
 pub fn prompt_secret(
     console: &mut Console,
-    what: &str,
+    label: &str,
     limit: usize,
 ) -> Result<SecretBytes, Failure> {
     if io::stdin().is_terminal() {
-        return read_hidden(console, &format!("Enter {what}: "), limit, EndKey::Enter);
+        return read_hidden(console, &format!("Enter {label}: "), limit, EndKey::Enter);
     }
     SecretBytes::read_from(io::stdin().as_fd(), limit).map_err(|error| {
         Failure::new(match error {
-            ReadError::Empty => format!("no {what}: give it on standard input"),
-            error => format!("cannot read the {what} from standard input: {error}"),
+            ReadError::Empty => format!("no {label}: give it on standard input"),
+            error => format!("cannot read the {label} from standard input: {error}"),
         })
     })
 }

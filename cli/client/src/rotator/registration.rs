@@ -143,18 +143,21 @@ async fn extend_operator(
     hostname: &str,
 ) -> Result<(), Failure> {
     let old = if path.exists() { Some(CredentialBundle::read(path)?) } else { None };
-    let all = manager.api.list_operators(v1::ListRequest {}).await?.into_inner().operators;
-    let known = old.as_ref().and_then(|old| all.iter().find(|operator| operator.id == old.id));
+    let operators = manager.api.list_operators(v1::ListRequest {}).await?.into_inner().operators;
+    let registered =
+        old.as_ref().and_then(|old| operators.iter().find(|operator| operator.id == old.id));
     let secret = secret.to_string();
-    match known {
-        Some(known) if known.secrets.is_empty() || known.secrets.contains(&secret) => {
+    match registered {
+        Some(registered)
+            if registered.secrets.is_empty() || registered.secrets.contains(&secret) =>
+        {
             return Ok(());
         }
-        Some(known) if known.role() != v1::OperatorRole::Rotator => {
+        Some(registered) if registered.role() != v1::OperatorRole::Rotator => {
             let reason = format!(
                 "{} has operator {}, who is no rotator: name another file with --operator",
                 path.display(),
-                known.name
+                registered.name
             );
             return Err(Failure::new(reason));
         }
@@ -164,7 +167,9 @@ async fn extend_operator(
         .iter()
         .map(|old| old.operator.clone())
         .chain([SERVICE.to_owned(), format!("{SERVICE}@{hostname}")])
-        .find(|name| all.iter().all(|other| other.name != *name || Some(other) == known));
+        .find(|name| {
+            operators.iter().all(|other| other.name != *name || Some(other) == registered)
+        });
     let Some(name) = free_name else {
         return Err(Failure::new(format!(
             "operator {SERVICE}@{hostname} exists, but {} does not have it: remove the operator",
@@ -177,15 +182,15 @@ async fn extend_operator(
     }
     let file = if old.is_none() { Some(NewCredentialsFile::create(path)?) } else { None };
     let (key, csr) = key_and_csr().map_err(Failure::new)?;
-    if let Some(known) = known {
-        manager.api.remove_operator(object_request(&known.id)).await?;
+    if let Some(registered) = registered {
+        manager.api.remove_operator(object_request(&registered.id)).await?;
     }
     let request = v1::CreateOperatorRequest {
         name: name.clone(),
         role: v1::OperatorRole::Rotator.into(),
         secrets,
-        services: known.map(|known| known.services.clone()).unwrap_or_default(),
-        seconds: known.map_or(CERTIFICATE_SECONDS, |known| known.seconds),
+        services: registered.map(|registered| registered.services.clone()).unwrap_or_default(),
+        seconds: registered.map_or(CERTIFICATE_SECONDS, |registered| registered.seconds),
         csr: csr.into(),
         recipients: Vec::new(),
         pods: None,
@@ -202,14 +207,14 @@ async fn extend_operator(
 }
 
 /// Grants a login to the rotator's service. A new service is constrained to this machine.
-async fn grant(manager: &mut ManagerClient, admin: &str, hostname: &str) -> Result<(), Failure> {
+async fn grant(manager: &mut ManagerClient, login: &str, hostname: &str) -> Result<(), Failure> {
     // Only the rotator's task sees the file, and its user has another id on each machine.
     let grants =
-        vec![v1::GrantInput { source: admin.to_owned(), mode: 0o444, ..Default::default() }];
+        vec![v1::GrantInput { source: login.to_owned(), mode: 0o444, ..Default::default() }];
     match manager.api.inspect_service(object_request(SERVICE)).await {
         Ok(service) => {
             let spec = service.into_inner().spec.unwrap_or_default();
-            if spec.grants.iter().any(|grant| grant.secret_name == admin) {
+            if spec.grants.iter().any(|grant| grant.secret_name == login) {
                 return Ok(());
             }
             let request = v1::UpdateServiceRequest {

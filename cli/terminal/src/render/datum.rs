@@ -81,8 +81,8 @@ impl fmt::Display for Datum {
                 write!(f, "map[{}]", entries.join(" "))
             }
             Self::Record(fields) => {
-                let shown = fields.iter().filter(|(_, value)| *value != Self::Unused);
-                let values: Vec<_> = shown.map(|(_, value)| value.to_string()).collect();
+                let used_fields = fields.iter().filter(|(_, value)| *value != Self::Unused);
+                let values: Vec<_> = used_fields.map(|(_, value)| value.to_string()).collect();
                 write!(f, "{{{}}}", values.join(" "))
             }
             Self::Lookup(_) | Self::Layout(_) => Ok(()),

@@ -54,19 +54,25 @@ pub struct FilterSubject<'a> {
 
 impl Filter {
     /// Refuses a filter whose key the listed objects do not have.
-    pub fn check(filters: &[Self], known: &[&str]) -> Result<(), String> {
-        match filters.iter().find(|f| !known.contains(&f.key.as_str())) {
+    pub fn check(filters: &[Self], valid_keys: &[&str]) -> Result<(), String> {
+        match filters.iter().find(|f| !valid_keys.contains(&f.key.as_str())) {
             None => Ok(()),
-            Some(filter) => {
-                Err(format!("invalid filter '{}'; known here are {}", filter.key, known.join(", ")))
-            }
+            Some(filter) => Err(format!(
+                "invalid filter '{}'; known here are {}",
+                filter.key,
+                valid_keys.join(", ")
+            )),
         }
     }
 
     /// Refuses a filter with this key that matches none of the values that the key can have.
-    pub fn check_values(filters: &[Self], key: &'static str, known: &[&str]) -> Result<(), String> {
+    pub fn check_values(
+        filters: &[Self],
+        key: &'static str,
+        valid_values: &[&str],
+    ) -> Result<(), String> {
         for filter in filters.iter().filter(|filter| filter.key == key) {
-            let is_known = known.iter().any(|value| {
+            let is_known = valid_values.iter().any(|value| {
                 let subject =
                     FilterSubject { id: "", name: "", labels: None, properties: &[(key, value)] };
                 Self::matches(std::slice::from_ref(filter), &subject)
@@ -75,7 +81,7 @@ impl Filter {
                 return Err(format!(
                     "invalid {key} '{}'; known are {}",
                     filter.value,
-                    known.join(", ")
+                    valid_values.join(", ")
                 ));
             }
         }
@@ -111,7 +117,7 @@ impl Filter {
         }
     }
 
-    fn matches_property(&self, subject: &FilterSubject<'_>, all: &[Self]) -> bool {
+    fn matches_property(&self, subject: &FilterSubject<'_>, filters: &[Self]) -> bool {
         if self.key == "label" || self.key == "node.label" {
             let (key, wanted) = match self.value.split_once('=') {
                 Some((key, value)) => (key, Some(value)),
@@ -122,7 +128,7 @@ impl Filter {
         }
         // Several values of one key are alternatives: `-f node=a -f node=b` shows objects on either
         // node.
-        let mut same_key = all.iter().filter(|f| f.key == self.key);
+        let mut same_key = filters.iter().filter(|f| f.key == self.key);
         same_key.any(|filter| {
             let mut others = subject.properties.iter().filter(|(key, _)| *key == filter.key);
             others.any(|(_, value)| match &filter.pattern {

@@ -127,11 +127,11 @@ fn fraction(layout: &str, exact: &str) -> Option<(String, usize)> {
         return None;
     }
     let text = format!("{}{:0<count$}", &layout[..1], &exact[20..20 + count.min(9)]);
-    let shown = match digit {
+    let trimmed = match digit {
         '9' => text.trim_end_matches('0').trim_end_matches(['.', ',']),
         _ => &text,
     };
-    Some((shown.to_owned(), 1 + count))
+    Some((trimmed.to_owned(), 1 + count))
 }
 
 impl fmt::Display for TemplateTime {

@@ -9,17 +9,17 @@ pub fn rfc3339(nanos: u64) -> String {
 }
 
 /// The day in UTC, such as `Dec 19`, and with its year if that is not the present one.
-pub fn day(nanos: u64, now: u64) -> String {
+pub fn day(nanos: u64, now_nanos: u64) -> String {
     const MONTHS: &str = "JanFebMarAprMayJunJulAugSepOctNovDec";
     let exact = rfc3339(nanos);
     let month = exact[5..7].parse().unwrap_or(1_usize);
     let day = format!("{} {}", &MONTHS[3 * month - 3..3 * month], &exact[8..10]);
-    if rfc3339(now)[..4] == exact[..4] { day } else { format!("{day} {}", &exact[..4]) }
+    if rfc3339(now_nanos)[..4] == exact[..4] { day } else { format!("{day} {}", &exact[..4]) }
 }
 
 /// As [`day`], with the time: `Dec 19 08:15`.
-pub fn day_and_minute(nanos: u64, now: u64) -> String {
-    format!("{} {}", day(nanos, now), &rfc3339(nanos)[11..16])
+pub fn day_and_minute(nanos: u64, now_nanos: u64) -> String {
+    format!("{} {}", day(nanos, now_nanos), &rfc3339(nanos)[11..16])
 }
 
 /// The current time in nanoseconds since 1970-01-01 UTC.
@@ -29,22 +29,26 @@ pub fn now() -> u64 {
         .map_or(0, |since| u64::try_from(since.as_nanos()).unwrap_or(u64::MAX))
 }
 
-/// The time from `then` to `now` in words: "2 minutes ago". A time in the future counts as now.
-pub fn ago(then: u64, now: u64) -> String {
-    format!("{} ago", duration(now.saturating_sub(then) / 1_000_000_000))
+/// The time from `then_nanos` to `now_nanos` in words: "2 minutes ago". A time in the future counts as now.
+pub fn ago(then_nanos: u64, now_nanos: u64) -> String {
+    format!("{} ago", duration(now_nanos.saturating_sub(then_nanos) / 1_000_000_000))
 }
 
-/// The time from `now` to `then` in words: "in 3 hours", or "3 hours ago" if it has passed.
-pub fn until(then: u64, now: u64) -> String {
-    match then.checked_sub(now) {
+/// The time from `now_nanos` to `then_nanos` in words: "in 3 hours", or "3 hours ago" if it has passed.
+pub fn until(then_nanos: u64, now_nanos: u64) -> String {
+    match then_nanos.checked_sub(now_nanos) {
         Some(left) => format!("in {}", duration(left / 1_000_000_000)),
-        None => format!("{} ago", duration((now - then) / 1_000_000_000)),
+        None => format!("{} ago", duration((now_nanos - then_nanos) / 1_000_000_000)),
     }
 }
 
 /// When a certificate expires or has expired: "expires in 3 hours", "expired 3 hours ago".
-pub fn expiry(at: u64, now: u64) -> String {
-    format!("{} {}", if at < now { "expired" } else { "expires" }, until(at, now))
+pub fn expiry(at_nanos: u64, now_nanos: u64) -> String {
+    format!(
+        "{} {}",
+        if at_nanos < now_nanos { "expired" } else { "expires" },
+        until(at_nanos, now_nanos)
+    )
 }
 
 /// A number of seconds in Docker's words, for example "5 minutes".

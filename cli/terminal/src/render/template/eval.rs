@@ -45,7 +45,7 @@ impl Scope {
                 Node::Set { variable, value } => {
                     let value = self.pipeline(value, dot)?;
                     match self.variables.get_mut(*variable) {
-                        Some(known) => *known = value,
+                        Some(slot) => *slot = value,
                         None => self.variables.push(value),
                     }
                 }
@@ -194,8 +194,8 @@ fn time_field(moment: TemplateTime, name: &str) -> Result<Datum, TemplateError> 
 }
 
 fn unknown_field(name: &str, fields: &[(&'static str, Datum)]) -> Result<Datum, TemplateError> {
-    let known: Vec<_> = fields.iter().map(|(field, _)| *field).collect();
-    fail(format!("field {name:?} is unknown; known here are {}", known.join(", ")))
+    let names: Vec<_> = fields.iter().map(|(field, _)| *field).collect();
+    fail(format!("field {name:?} is unknown; known here are {}", names.join(", ")))
 }
 
 fn lookup(texts: &BTreeMap<String, String>, key: &str) -> Datum {

@@ -141,7 +141,7 @@ impl BlockParser {
         }
         let outer_len = self.variables.len();
         let mut tokens = tokens(on)?;
-        let declared = declared(kind, &mut tokens)?;
+        let declared = take_declarations(kind, &mut tokens)?;
         let variables = declared.len();
         let on = pipeline(tokens, &self.variables)?;
         self.variables.extend(declared);
@@ -172,12 +172,12 @@ impl BlockParser {
     /// Parses an action that prints a value or assigns to a variable.
     fn action(&mut self, action: &str) -> Result<Node, TemplateError> {
         let mut tokens = tokens(action)?;
-        if let Some(name) = name_before(&Token::Declare, &mut tokens) {
+        if let Some(name) = take_name_before(&Token::Declare, &mut tokens) {
             let value = pipeline(tokens, &self.variables)?;
             self.variables.push(name);
             return Ok(Node::Set { variable: self.variables.len() - 1, value });
         }
-        if let Some(name) = name_before(&Token::Assign, &mut tokens) {
+        if let Some(name) = take_name_before(&Token::Assign, &mut tokens) {
             let variable = position(&name, &self.variables)?;
             return Ok(Node::Set { variable, value: pipeline(tokens, &self.variables)? });
         }
@@ -200,19 +200,22 @@ fn branch(word: &str) -> Option<Branch> {
 }
 
 /// Takes the names that a block declares, as in `{{range $key, $value := .Labels}}`.
-fn declared(kind: Branch, tokens: &mut Vec<(Token, bool)>) -> Result<Vec<String>, TemplateError> {
+fn take_declarations(
+    kind: Branch,
+    tokens: &mut Vec<(Token, bool)>,
+) -> Result<Vec<String>, TemplateError> {
     let key = match kind {
-        Branch::Range => name_before(&Token::Comma, tokens),
+        Branch::Range => take_name_before(&Token::Comma, tokens),
         Branch::If | Branch::With => None,
     };
-    match (key, name_before(&Token::Declare, tokens)) {
+    match (key, take_name_before(&Token::Declare, tokens)) {
         (Some(_), None) => fail("write {{range $key, $value := .Labels}}"),
         (key, value) => Ok(key.into_iter().chain(value).collect()),
     }
 }
 
 /// Consumes a leading `$name`, if `operator` follows it.
-fn name_before(operator: &Token, tokens: &mut Vec<(Token, bool)>) -> Option<String> {
+fn take_name_before(operator: &Token, tokens: &mut Vec<(Token, bool)>) -> Option<String> {
     let name = match tokens.as_slice() {
         [(Token::Variable(name), _), (found, _), ..] if found == operator => name.clone(),
         _ => return None,
@@ -223,7 +226,7 @@ fn name_before(operator: &Token, tokens: &mut Vec<(Token, bool)>) -> Option<Stri
 
 /// The position of a variable. An inner variable shadows an outer one.
 fn position(name: &str, variables: &[String]) -> Result<usize, TemplateError> {
-    match variables.iter().rposition(|known| known == name) {
+    match variables.iter().rposition(|variable| variable == name) {
         Some(position) => Ok(position),
         None => {
             fail(format!("variable ${name} is unknown here; {{{{${name} := .Name}}}} makes it"))
@@ -320,10 +323,10 @@ fn word_operand(word: &str) -> Result<Operand, TemplateError> {
     match Function::NAMES.iter().find(|(name, _)| *name == word) {
         Some((_, function)) => Ok(Operand::Function(*function)),
         None => {
-            let known: Vec<_> = Function::NAMES.iter().map(|(name, _)| *name).collect();
+            let names: Vec<_> = Function::NAMES.iter().map(|(name, _)| *name).collect();
             fail(format!(
                 "function {word:?} is unknown; known are {} (a field begins with a dot: {{{{.Name}}}})",
-                known.join(", ")
+                names.join(", ")
             ))
         }
     }
