@@ -39,9 +39,9 @@ pub(crate) fn assignment(bytes: &[u8]) {
     let chunks = pieces(bytes).map_while(|piece| v1::AssignmentPart::decode(piece).ok());
     let key = Key32::from_bytes(&mut [7; 32]).expect("there is memory");
     let info = SealInfo::new(Protocol::ManagerToNode, &ClusterId::from_entropy([1; 16]), "m", "n");
-    let run = SecretFd::create().expect("there is memory");
+    let values_key = SecretFd::create().expect("there is memory");
     let memory = memfd_create("values", MemfdFlags::CLOEXEC).expect("there is memory");
-    let values = SealedValues::open_in(&run, memory.into(), []).expect("there is memory");
+    let values = SealedValues::open_in(&values_key, memory.into(), []).expect("there is memory");
     // An error is a correct result. Only a panic is a bug.
     let _ = decode_stream(chunks, EdgeKeyPair::from_secret(key), info, &values);
 }
@@ -92,8 +92,8 @@ pub(crate) fn identity(bytes: &[u8]) {
     fs::write(store.path(), bytes).expect("the folder is ours");
     fs::set_permissions(store.path(), Permissions::from_mode(0o600)).expect("it is ours");
     let _ = store.load();
-    let kept = SecretBytes::copy_from(&mut bytes.to_vec()).expect("there is memory");
-    let _ = ca::decoders::stored_certificate(&kept);
+    let content = SecretBytes::copy_from(&mut bytes.to_vec()).expect("there is memory");
+    let _ = ca::decoders::stored_certificate(&content);
     fs::write(DIR.path().join("tasks.json"), bytes).expect("the folder is ours");
     let _ = TaskRegistry::restore(DIR.path(), "boot".to_owned(), &CGROUPS);
 }

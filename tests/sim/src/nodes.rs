@@ -105,12 +105,12 @@ async fn stream_assignments(
             let delta_id = store_delta(&world, delta);
             stream.write_u64(delta_id).await.ok()?;
         }
-        next_change(&mut changes, node).await?;
+        wait_for_change(&mut changes, node).await?;
         sleep(COALESCE_DELAY).await;
     }
 }
 
-async fn next_change(
+async fn wait_for_change(
     changes: &mut tokio::sync::broadcast::Receiver<keyhole_manager::raft::StateChange>,
     node: NodeId,
 ) -> Option<()> {
@@ -136,35 +136,42 @@ fn store_delta(world: &World, delta: AssignmentDelta) -> u64 {
 /// chooses a manager again, at random.
 pub(crate) async fn run(world: World, number: u64) -> turmoil::Result {
     let mut rng = world.start_host(100 + number);
-    let mut seen = Revision::default();
+    let mut last_revision = Revision::default();
     loop {
         let manager = rng.between(1, fixtures::MANAGERS + 1);
-        let _ = timeout(Duration::from_secs(20), follow(&world, number, manager, &mut seen)).await;
+        let _ =
+            timeout(Duration::from_secs(20), follow(&world, number, manager, &mut last_revision))
+                .await;
         sleep(Duration::from_millis(rng.between(10, 200))).await;
     }
 }
 
-async fn follow(world: &World, number: u64, manager: u64, seen: &mut Revision) -> Option<()> {
+async fn follow(
+    world: &World,
+    number: u64,
+    manager: u64,
+    last_revision: &mut Revision,
+) -> Option<()> {
     let connect = TcpStream::connect((fixtures::manager_host(manager), PORT));
     let mut stream = timeout(IDLE_TIMEOUT, connect).await.ok()?.ok()?;
     stream.write_u64(number).await.ok()?;
-    let mut shown: Option<Assignment> = None;
+    let mut current: Option<Assignment> = None;
     loop {
         let delta_id = timeout(IDLE_TIMEOUT, stream.read_u64()).await.ok()?.ok()?;
         let mut world = world.lock();
         let delta = world.deltas.get(&delta_id).cloned()?;
-        if !delta.results_in.may_follow(*seen) {
+        if !delta.results_in.may_follow(*last_revision) {
             world.counts.refused += 1;
             return None;
         }
-        match delta.apply(shown.as_ref()) {
+        match delta.apply(current.as_ref()) {
             Ok(assignment) => {
-                *seen = assignment.revision;
+                *last_revision = assignment.revision;
                 world.counts.shown += 1;
-                world.trace.record(("shown", number, seen.index));
+                world.trace.record(("shown", number, last_revision.index));
                 let checked = world.checker.revisions.shown(number, manager, &assignment);
                 world.check(checked);
-                shown = Some(assignment);
+                current = Some(assignment);
             }
             Err(error) => {
                 world.check(Err(format!("n{number} cannot follow m{manager}: {error}")));

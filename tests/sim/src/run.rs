@@ -20,16 +20,16 @@ use crate::world::{Counts, Order, World};
 use crate::{manager, nodes};
 
 /// The length of one step of the network, in simulated milliseconds.
-const TICK: u64 = 2;
+const TICK_MS: u64 = 2;
 /// Time limit for starting a cluster of three managers, in simulated milliseconds.
-const STARTUP_TIMEOUT: u64 = 20_000;
+const STARTUP_TIMEOUT_MS: u64 = 20_000;
 /// How long faults happen, in simulated milliseconds.
-const FAULT_DURATION: u64 = 12_000;
+const FAULT_DURATION_MS: u64 = 12_000;
 /// Time limit for each step of the recovery after the repair, in simulated milliseconds.
 ///
 /// An election takes at most 2 s. A call to a manager that is gone also takes at most 2 s. A call
 /// with a deadline of 10 s may have begun just before the repair.
-const RECOVERY_TIMEOUT: u64 = 25_000;
+const RECOVERY_TIMEOUT_MS: u64 = 25_000;
 
 /// The result of a simulation.
 pub(crate) struct Outcome {
@@ -47,7 +47,7 @@ pub(crate) fn run(seed: u64, scene: Scene) -> Outcome {
     let world = World::new(seed);
     let mut sim = Builder::new()
         .rng_seed(seed)
-        .tick_duration(Duration::from_millis(TICK))
+        .tick_duration(Duration::from_millis(TICK_MS))
         .simulation_duration(Duration::from_secs(3600))
         .min_message_latency(Duration::from_millis(1))
         .max_message_latency(Duration::from_millis(4))
@@ -63,7 +63,7 @@ pub(crate) fn run(seed: u64, scene: Scene) -> Outcome {
         let world = world.clone();
         sim.host(node_host(number), move || nodes::run(world.clone(), number));
     }
-    let mut simulation = Simulation { world, sim, now: 0 };
+    let mut simulation = Simulation { world, sim, now_ms: 0 };
     let result = simulation.run_scene(scene);
     let inner = simulation.world.lock();
     let mut counts = inner.counts.clone();
@@ -80,43 +80,47 @@ pub(crate) fn run(seed: u64, scene: Scene) -> Outcome {
 struct Simulation<'a> {
     world: World,
     sim: Sim<'a>,
-    now: u64,
+    now_ms: u64,
 }
 
 impl Simulation<'_> {
     fn run_scene(&mut self, scene: Scene) -> Result<(), String> {
-        self.run_until(STARTUP_TIMEOUT, "no cluster of three with its nodes", Self::has_started)?;
+        self.run_until(
+            STARTUP_TIMEOUT_MS,
+            "no cluster of three with its nodes",
+            Self::has_started,
+        )?;
         match scene {
-            Scene::Faults => self.faults(),
-            Scene::PartialPartition => self.partial_partition(),
-            Scene::Rejoin => self.rejoin(),
-            Scene::LargePackets => self.large_packets(),
-            Scene::Firewall => self.firewall(),
-            Scene::NobodyIsBetter => self.nobody_is_better(),
-            Scene::Slow => self.slow(),
-            Scene::Mistakes => self.mistakes(),
+            Scene::Faults => self.run_random_faults(),
+            Scene::PartialPartition => self.run_partial_partition(),
+            Scene::Rejoin => self.run_rejoin(),
+            Scene::LargePackets => self.run_leader_packet_loss(),
+            Scene::Firewall => self.run_firewalled_leader(),
+            Scene::ClusterPacketLoss => self.run_cluster_packet_loss(),
+            Scene::Slow => self.run_slow_cluster(),
+            Scene::Mistakes => self.run_operator_mistakes(),
         }
     }
 
     /// Runs with the faults that the seed chooses. Then repairs everything and checks that the
     /// cluster recovers.
-    fn faults(&mut self) -> Result<(), String> {
-        let mut faults = Faults::new(self.world.clone(), self.now + TICK);
-        let end = self.now + FAULT_DURATION;
-        while self.now < end {
-            faults.tick(&mut self.sim, self.now);
+    fn run_random_faults(&mut self) -> Result<(), String> {
+        let mut faults = Faults::new(self.world.clone(), self.now_ms + TICK_MS);
+        let end = self.now_ms + FAULT_DURATION_MS;
+        while self.now_ms < end {
+            faults.tick(&mut self.sim, self.now_ms);
             self.step()?;
         }
         faults.heal(&mut self.sim);
-        self.run_until(RECOVERY_TIMEOUT, "not every member runs again", Self::all_running)?;
+        self.run_until(RECOVERY_TIMEOUT_MS, "not every member runs again", Self::all_running)?;
         self.world.lock().clients_paused = true;
         self.run_until(
-            RECOVERY_TIMEOUT,
+            RECOVERY_TIMEOUT_MS,
             "not every manager that votes takes a write",
             Self::all_proven,
         )?;
         self.run_until(
-            RECOVERY_TIMEOUT,
+            RECOVERY_TIMEOUT_MS,
             "the managers do not come to the same state",
             Self::settled,
         )?;
@@ -130,18 +134,18 @@ impl Simulation<'_> {
         Ok(())
     }
 
-    /// Steps until `condition` holds. Fails with `failure` after `within` simulated milliseconds.
+    /// Steps until `condition` holds. Fails with `failure` after `timeout_ms` simulated milliseconds.
     fn run_until(
         &mut self,
-        within: u64,
+        timeout_ms: u64,
         failure: &str,
         condition: impl Fn(&Self) -> bool,
     ) -> Result<(), String> {
-        let end = self.now + within;
+        let end = self.now_ms + timeout_ms;
         while !condition(self) {
-            if self.now >= end {
+            if self.now_ms >= end {
                 return Err(format!(
-                    "liveness: {failure} after {within} ms\n{}",
+                    "liveness: {failure} after {timeout_ms} ms\n{}",
                     self.describe_managers()
                 ));
             }
@@ -152,16 +156,16 @@ impl Simulation<'_> {
 
     fn step(&mut self) -> Result<(), String> {
         self.sim.step().map_err(|error| format!("a host ended: {error}"))?;
-        self.now += TICK;
+        self.now_ms += TICK_MS;
         machine::set_elapsed(self.sim.elapsed());
         if self.world.lock().lossy {
-            return self.step_after_mistakes();
+            return self.check_lossy_step();
         }
         let world = &mut *self.world.lock();
         for (member, running) in &world.running {
             let purged = world.checker.purged(*member);
             if let Some(observation) = world.checker.observe(*member, running)? {
-                world.trace.record((self.now, member, observation));
+                world.trace.record((self.now_ms, member, observation));
                 world.counts.snapshots += u64::from(world.checker.purged(*member) > purged);
             }
         }
@@ -175,9 +179,9 @@ impl Simulation<'_> {
 
     /// Reads the state of the manager that has applied the most entries.
     fn latest<R>(&self, read: impl Fn(&keyhole_state::State) -> R) -> Option<R> {
-        let all = (1..=MANAGERS)
+        let indexes = (1..=MANAGERS)
             .filter_map(|member| Some((self.read(member, |state| state.index())?, member)));
-        let (_, member) = all.max()?;
+        let (_, member) = indexes.max()?;
         self.read(member, read)
     }
 

@@ -4,30 +4,30 @@
 
 use keyhole_state::{Health, State};
 
-use super::{RECOVERY_TIMEOUT, Simulation, TICK};
+use super::{RECOVERY_TIMEOUT_MS, Simulation, TICK_MS};
 use crate::faults::Faults;
 use crate::invariants::same_state;
 use crate::manager;
 
 const ROUNDS: u64 = 2;
 /// In simulated milliseconds.
-const ROUND_DURATION: u64 = 5_000;
+const ROUND_DURATION_MS: u64 = 5_000;
 /// How long the cluster may take to elect a leader that reaches all members, in simulated
 /// milliseconds. After this time, its health counts.
-const SETTLE_TIME: u64 = 5_000;
+const SETTLE_TIME_MS: u64 = 5_000;
 
 impl Simulation<'_> {
     /// Old disks may lose acknowledged writes. But managers must not have different states without
     /// a report.
-    pub(super) fn mistakes(&mut self) -> Result<(), String> {
+    pub(super) fn run_operator_mistakes(&mut self) -> Result<(), String> {
         self.world.lock().lossy = true;
-        let mut faults = Faults::with_mistakes(self.world.clone(), self.now + TICK);
+        let mut faults = Faults::with_mistakes(self.world.clone(), self.now_ms + TICK_MS);
         for _ in 0..ROUNDS {
             self.world.lock().clients_paused = false;
-            faults.resume(self.now + TICK);
-            let end = self.now + ROUND_DURATION;
-            while self.now < end {
-                faults.tick(&mut self.sim, self.now);
+            faults.resume(self.now_ms + TICK_MS);
+            let end = self.now_ms + ROUND_DURATION_MS;
+            while self.now_ms < end {
+                faults.tick(&mut self.sim, self.now_ms);
                 self.step()?;
             }
             faults.heal(&mut self.sim);
@@ -39,7 +39,7 @@ impl Simulation<'_> {
 
     /// Waits until all members have the same state, or the cluster reports a problem.
     fn settle(&mut self) -> Result<(), String> {
-        let begin = self.now;
+        let begin = self.now_ms;
         loop {
             self.step()?;
             let healthy = self.is_healthy();
@@ -49,11 +49,11 @@ impl Simulation<'_> {
                 counts.healthy += 1;
                 return Ok(());
             }
-            if !healthy && self.now >= begin + SETTLE_TIME {
+            if !healthy && self.now_ms >= begin + SETTLE_TIME_MS {
                 counts.reported += 1;
                 return Ok(());
             }
-            if self.now >= begin + RECOVERY_TIMEOUT {
+            if self.now_ms >= begin + RECOVERY_TIMEOUT_MS {
                 break;
             }
         }
@@ -107,14 +107,14 @@ impl Simulation<'_> {
     }
 
     /// Kills the hosts of managers that have stopped themselves, and compares the others.
-    pub(super) fn step_after_mistakes(&mut self) -> Result<(), String> {
+    pub(super) fn check_lossy_step(&mut self) -> Result<(), String> {
         let stopped = std::mem::take(&mut self.world.lock().stopped);
         for member in stopped {
             let disk = self.world.lock().disks[&member].after_kill();
             manager::kill(&self.world, &mut self.sim, member, disk);
             let world = &mut *self.world.lock();
             world.counts.mistakes.stopped += 1;
-            world.trace.record((self.now, "stopped", member));
+            world.trace.record((self.now_ms, "stopped", member));
         }
         let world = &mut *self.world.lock();
         let indexes = world
@@ -123,7 +123,7 @@ impl Simulation<'_> {
             .map(|(id, running)| (*id, running.replica.read(State::index)))
             .collect();
         if world.checker.same_state.is_new(&indexes) {
-            world.trace.record((self.now, indexes));
+            world.trace.record((self.now_ms, indexes));
             world.counts.mistakes.differing += world.checker.same_state.check(&world.running)?;
         }
         world.violation.take().map_or(Ok(()), Err)

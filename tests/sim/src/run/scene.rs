@@ -25,7 +25,7 @@ pub(crate) enum Scene {
     /// The leader can connect to the others, but they cannot connect to it.
     Firewall,
     /// The large packets of all managers are lost.
-    NobodyIsBetter,
+    ClusterPacketLoss,
     /// The leader's disk and all links are slow.
     Slow,
     /// Operators restore stale disks, wipe data directories and skew clocks.
@@ -42,7 +42,7 @@ impl FromStr for Scene {
             "back" => Ok(Self::Rejoin),
             "large-packets" => Ok(Self::LargePackets),
             "firewall" => Ok(Self::Firewall),
-            "nobody-is-better" => Ok(Self::NobodyIsBetter),
+            "nobody-is-better" => Ok(Self::ClusterPacketLoss),
             "slow" => Ok(Self::Slow),
             "mistakes" => Ok(Self::Mistakes),
             _ => Err(()),
@@ -51,31 +51,31 @@ impl FromStr for Scene {
 }
 
 /// Time limit for a new manager to join and vote, in simulated milliseconds.
-const JOIN_TIMEOUT: u64 = 20_000;
+const JOIN_TIMEOUT_MS: u64 = 20_000;
 /// Time limit for a connected majority to take a write, in simulated milliseconds. The majority
 /// first needs a new leader. It can elect one only while the old leader sends no heartbeats. The
 /// old leader stops its heartbeats for 2.4 s, sends them again for 2.4 s, and so on.
-const ELECTION_TIMEOUT: u64 = 12_000;
+const ELECTION_TIMEOUT_MS: u64 = 12_000;
 /// How long the manager is isolated, in simulated milliseconds. This is enough time for it to stand
 /// for election several times.
-const ISOLATION_DURATION: u64 = 6_000;
+const ISOLATION_DURATION_MS: u64 = 6_000;
 /// Time limit for the manager to catch up after it is connected again, in simulated milliseconds.
-const CATCH_UP_TIMEOUT: u64 = 5_000;
+const CATCH_UP_TIMEOUT_MS: u64 = 5_000;
 /// Time limit for a stalled leader to be replaced, in simulated milliseconds.
-const REPLACEMENT_TIMEOUT: u64 = 25_000;
+const REPLACEMENT_TIMEOUT_MS: u64 = 25_000;
 /// How long a fault lasts that no election can cure, in simulated milliseconds.
-const INCURABLE_DURATION: u64 = 50_000;
+const INCURABLE_DURATION_MS: u64 = 50_000;
 /// How long the cluster is slow, in simulated milliseconds. A stall would show after a third of this time.
-const SLOW_DURATION: u64 = 20_000;
+const SLOW_DURATION_MS: u64 = 20_000;
 
 impl Simulation<'_> {
     /// A leader that has lost its majority must not prevent a connected majority from electing
     /// another leader.
-    pub(super) fn partial_partition(&mut self) -> Result<(), String> {
+    pub(super) fn run_partial_partition(&mut self) -> Result<(), String> {
         for id in FOUNDERS + 1..=MANAGERS {
             let (leader, _) = self.leader()?;
             self.world.lock().orders.entry(leader).or_default().push_back(Order::Join(id));
-            self.run_until(JOIN_TIMEOUT, "no one more that votes", |sim| sim.all_vote(id))?;
+            self.run_until(JOIN_TIMEOUT_MS, "no one more that votes", |sim| sim.all_vote(id))?;
         }
         let (leader, _) = self.leader()?;
         let others: Vec<u64> = (1..=MANAGERS).filter(|id| *id != leader).collect();
@@ -85,20 +85,20 @@ impl Simulation<'_> {
         self.partition(isolated, (1..=MANAGERS).filter(|id| *id != isolated));
         self.partition(leader, [far, other]);
         self.world.lock().orders.entry(far).or_default().push_back(Order::ProveWritable);
-        self.run_until(ELECTION_TIMEOUT, "a majority that is connected takes no write", |sim| {
+        self.run_until(ELECTION_TIMEOUT_MS, "a majority that is connected takes no write", |sim| {
             sim.world.lock().proven.contains_key(&far)
         })
     }
 
     /// A manager that comes back must not cause a change of leader.
-    pub(super) fn rejoin(&mut self) -> Result<(), String> {
+    pub(super) fn run_rejoin(&mut self) -> Result<(), String> {
         let (leader, term) = self.leader()?;
         let isolated = leader % FOUNDERS + 1;
         self.partition(isolated, (1..=MANAGERS).filter(|id| *id != isolated));
-        self.run_for(ISOLATION_DURATION)?;
+        self.run_for(ISOLATION_DURATION_MS)?;
         self.repair();
         let leader_index = self.read(leader, |state| state.index());
-        self.run_until(CATCH_UP_TIMEOUT, "who was away does not catch up", |sim| {
+        self.run_until(CATCH_UP_TIMEOUT_MS, "who was away does not catch up", |sim| {
             sim.read(isolated, |state| state.index()) >= leader_index
         })?;
         if self.leader()? == (leader, term) {
@@ -108,11 +108,11 @@ impl Simulation<'_> {
         }
     }
 
-    pub(super) fn large_packets(&mut self) -> Result<(), String> {
+    pub(super) fn run_leader_packet_loss(&mut self) -> Result<(), String> {
         self.replace_stalled_leader(|leader, other| ((leader, other), SMALL_PACKET))
     }
 
-    pub(super) fn firewall(&mut self) -> Result<(), String> {
+    pub(super) fn run_firewalled_leader(&mut self) -> Result<(), String> {
         self.replace_stalled_leader(|leader, other| ((other, leader), 0))
     }
 
@@ -122,51 +122,54 @@ impl Simulation<'_> {
     ) -> Result<(), String> {
         // While the third manager is being promoted, the others cannot elect a leader without the first one.
         self.run_until(
-            JOIN_TIMEOUT,
+            JOIN_TIMEOUT_MS,
             "the last promotion does not finish",
             Self::has_settled_voters,
         )?;
         let (leader, term) = self.leader()?;
         self.world.lock().packet_limits =
             (1..=FOUNDERS).map(|other| limit(leader, other)).collect();
-        self.run_until(REPLACEMENT_TIMEOUT, "the stalled leader stays", |sim| {
+        self.run_until(REPLACEMENT_TIMEOUT_MS, "the stalled leader stays", |sim| {
             sim.newest_term() > term
         })?;
         let other = leader % FOUNDERS + 1;
         self.world.lock().orders.entry(other).or_default().push_back(Order::ProveWritable);
-        self.run_until(ELECTION_TIMEOUT, "the others take no write", |sim| {
+        self.run_until(ELECTION_TIMEOUT_MS, "the others take no write", |sim| {
             sim.world.lock().proven.contains_key(&other)
         })
     }
 
     /// Each manager may resign once, in case another one makes more progress.
-    pub(super) fn nobody_is_better(&mut self) -> Result<(), String> {
+    pub(super) fn run_cluster_packet_loss(&mut self) -> Result<(), String> {
         let links = (1..=FOUNDERS)
             .flat_map(|from| (1..=FOUNDERS).map(move |to| ((from, to), SMALL_PACKET)));
         self.world.lock().packet_limits = links.collect();
-        self.allow_new_leaders(FOUNDERS, INCURABLE_DURATION)
+        self.run_with_max_new_leaders(FOUNDERS, INCURABLE_DURATION_MS)
     }
 
-    pub(super) fn slow(&mut self) -> Result<(), String> {
+    pub(super) fn run_slow_cluster(&mut self) -> Result<(), String> {
         let (leader, _) = self.leader()?;
         self.world.lock().slow.insert(leader, true);
         self.sim.set_max_message_latency(Duration::from_millis(50));
-        self.allow_new_leaders(0, SLOW_DURATION)
+        self.run_with_max_new_leaders(0, SLOW_DURATION_MS)
     }
 
-    fn allow_new_leaders(&mut self, limit: u64, time: u64) -> Result<(), String> {
+    fn run_with_max_new_leaders(&mut self, limit: u64, duration_ms: u64) -> Result<(), String> {
         let before = self.world.lock().checker.terms_with_leader();
-        self.run_for(time)?;
-        let new = self.world.lock().checker.terms_with_leader() - before;
-        if new > limit {
-            return Err(format!("{new} new leaders in {time} ms\n{}", self.describe_managers()));
+        self.run_for(duration_ms)?;
+        let new_leaders = self.world.lock().checker.terms_with_leader() - before;
+        if new_leaders > limit {
+            return Err(format!(
+                "{new_leaders} new leaders in {duration_ms} ms\n{}",
+                self.describe_managers()
+            ));
         }
         Ok(())
     }
 
-    fn run_for(&mut self, time: u64) -> Result<(), String> {
-        let end = self.now + time;
-        while self.now < end {
+    fn run_for(&mut self, duration_ms: u64) -> Result<(), String> {
+        let end = self.now_ms + duration_ms;
+        while self.now_ms < end {
             self.step()?;
         }
         Ok(())
