@@ -150,9 +150,9 @@ fn not_deployed(refusal: impl Display) -> Failure {
 async fn run_compose(args: DockerArgs, global: &GlobalOptions) -> Result<(), Failure> {
     let command_line = ComposeArgs::parse(args.rest.get(1..).unwrap_or_default());
     let uses_existing = ["start", "restart", "exec"].contains(&command_line.verb.as_str());
-    if command_line.asks_for_help()
-        || !(command_line.creates_containers() || uses_existing || command_line.verb == "down")
-    {
+    let involves_keyhole =
+        command_line.creates_containers() || uses_existing || command_line.verb == "down";
+    if command_line.asks_for_help() || !involves_keyhole {
         return Err(exec_docker(args.all()));
     }
     let mut proxy = Proxy::new(DockerSession::new(DockerEngine::find(&args).await?, global));

@@ -26,6 +26,8 @@ use crate::session::DockerSession;
 
 /// The label of the rotator's login that identifies the rotation's owner, as `PROJECT@HOSTNAME`.
 const OWNER_LABEL: &str = "keyhole.rotator.project";
+/// The cluster level that `database` needs.
+const DATABASE_LEVEL: u32 = 3;
 
 /// A secret with `x-keyhole: {database: …}`.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -102,7 +104,7 @@ impl Database {
         self.dialect.require_client().map_err(Failure::new)?;
         LocalRotator::check(&self.secret).await?;
         let mut reconciler = Reconciler::connect(session).await?;
-        reconciler.manager.require_level(3, "'database'").await?;
+        reconciler.manager.require_level(DATABASE_LEVEL, "'database'").await?;
         let registration =
             Registration::new(&session.global, &mut reconciler.manager, &self.secret).await?;
         let login = reconciler.secret(&registration.login).await?;
@@ -188,9 +190,11 @@ pub(crate) async fn remove_unused(
         let mut reconciler = Reconciler::connect(session).await?;
         let registration =
             Registration::new(&session.global, &mut reconciler.manager, &secret).await?;
-        if *found != owner(project, &registration)
-            || !PrivateNetwork::remove(&session.engine, &secret).await?
-        {
+        if *found != owner(project, &registration) {
+            continue;
+        }
+        let is_network_gone = PrivateNetwork::remove(&session.engine, &secret).await?;
+        if !is_network_gone {
             continue;
         }
         // Without its network the rotation is paused, so the rotator does not create the secret again.

@@ -123,7 +123,8 @@ impl DockerEngine {
 
     /// Whether the engine answers a `HEAD` request with success.
     pub(crate) async fn exists(&self, path: &str) -> Result<bool, Failure> {
-        Ok(self.call(Method::HEAD, path, Body::empty()).await?.0.is_success())
+        let (status, _) = self.call(Method::HEAD, path, Body::empty()).await?;
+        Ok(status.is_success())
     }
 
     /// Sends a request that has to succeed, and returns the response body.

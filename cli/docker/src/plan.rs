@@ -40,7 +40,8 @@ pub(crate) fn plan(
         }
         services::plan(request, service, facts, &mut steps)?;
     }
-    // The sort is stable. A comparison can still refuse the command, so all of them come first.
-    steps.sort_by_key(|change| !matches!(change, PlanStep::RequireSameValue { .. }));
-    Ok(steps)
+    // A comparison can still refuse the command, so all of them come first.
+    let (comparisons, changes): (Vec<_>, Vec<_>) =
+        steps.into_iter().partition(|step| matches!(step, PlanStep::RequireSameValue { .. }));
+    Ok(comparisons.into_iter().chain(changes).collect())
 }

@@ -30,6 +30,8 @@ const MAX_ATTEMPTS: usize = 5;
 /// How long a task may outlive its container.
 const TASK_EXIT_TIMEOUT: Duration = Duration::from_secs(5);
 const POLL_INTERVAL: Duration = Duration::from_millis(50);
+/// The origin of a stack's values, and of those from an engine without a usable host name.
+const SHARED_ORIGIN: &str = "-";
 
 /// The values of a request's secrets, by Docker's names.
 pub(crate) type SecretValues = BTreeMap<String, SecretBytes>;
@@ -71,10 +73,12 @@ impl<'a> Reconciler<'a> {
         let info = session.engine.get("/info").await?.unwrap_or_default();
         let name = text(&info["Name"]);
         let nodes = this.manager.api.list_nodes(v1::ListRequest {}).await?.into_inner().nodes;
+        // Only Podman reports a version of Buildah.
+        let is_podman = !info["BuildahVersion"].is_null();
         this.facts.machine = EngineMachine {
             name: name.to_owned(),
             node: matching_node(name, nodes.iter().map(|node| node.hostname.as_str())),
-            shares_tasks: !info["BuildahVersion"].is_null(),
+            shares_tasks: is_podman,
         };
         Ok(this)
     }
@@ -97,9 +101,10 @@ impl<'a> Reconciler<'a> {
                 let spec = facts.services.get(&service.name).and_then(|found| found.spec.clone());
                 (service.name.clone(), spec)
             });
-            match self.execute_all(&request.owner, steps, values).await {
+            match self.execute_all(Some(&request.owner), steps, values).await {
+                Ok(()) => return Ok(ServicesSnapshot(before.collect())),
                 Err(failure) if is_conflict(&failure) && attempt < MAX_ATTEMPTS => attempt += 1,
-                outcome => return outcome.map(|()| ServicesSnapshot(before.collect())),
+                Err(failure) => return Err(failure),
             }
         }
     }
@@ -120,10 +125,13 @@ impl<'a> Reconciler<'a> {
             let delivers_address = files.iter().any(|file| {
                 file.secret == name && matches!(file.field.as_deref(), None | Some("host" | "url"))
             });
-            if delivers_address
-                && let Ok(status) = self.manager.api.secret_status(object_request(&name)).await
-                && status.get_ref().rotator.as_ref().is_some_and(|rotator| rotator.is_loopback)
-            {
+            if !delivers_address {
+                continue;
+            }
+            let Ok(status) = self.manager.api.secret_status(object_request(&name)).await else {
+                continue;
+            };
+            if status.get_ref().rotator.as_ref().is_some_and(|rotator| rotator.is_loopback) {
                 self.session.warn(&format!(
                     "secret {name} has a loopback address, which in a container is the container itself: in \
                      rotator.toml, move it to rotator-host, set host to the containers' address, and rotate"
@@ -137,7 +145,7 @@ impl<'a> Reconciler<'a> {
         for (name, spec) in before.0 {
             let Some(current) = self.service(&name).await? else { continue };
             let step = plan::restore(&current, spec.as_ref(), self.can_retain());
-            self.execute_all(&Owner::Swarm, Vec::from_iter(step), &SecretValues::new()).await?;
+            self.execute_all(None, Vec::from_iter(step), &SecretValues::new()).await?;
         }
         Ok(())
     }
@@ -145,16 +153,12 @@ impl<'a> Reconciler<'a> {
     /// Removes a secret as Docker would: a service that Docker has removed or updated does not hold it.
     pub(crate) async fn remove_secret(&mut self, secret: &str) -> Result<(), Failure> {
         let mut result = remove(&mut self.manager, secret).await;
+        let error_code = result.as_ref().err().and_then(Failure::grpc_code);
         // A template may already have been removed with its input.
-        if self.session.removes_stack
-            && result.as_ref().is_err_and(|failure| failure.grpc_code() == Some(Code::NotFound))
-        {
+        if self.session.removes_stack && error_code == Some(Code::NotFound) {
             return Ok(());
         }
-        if result
-            .as_ref()
-            .is_err_and(|failure| failure.grpc_code() == Some(Code::FailedPrecondition))
-        {
+        if error_code == Some(Code::FailedPrecondition) {
             self.session.cleanups.finished().await;
             self.release_secret(secret).await?;
             result = remove(&mut self.manager, secret).await;
@@ -183,7 +187,7 @@ impl<'a> Reconciler<'a> {
             let service = self.wait_for(name, |service| !retains(service, &secret.id)).await?;
             if let Some(service) = service {
                 let steps = plan::release_secret(&service, &secret.name);
-                self.execute_all(&Owner::Swarm, steps, &SecretValues::new()).await?;
+                self.execute_all(None, steps, &SecretValues::new()).await?;
             }
         }
         Ok(())
@@ -250,12 +254,13 @@ impl<'a> Reconciler<'a> {
 
     async fn execute_all(
         &mut self,
-        owner: &Owner,
+        owner: Option<&Owner>,
         steps: Vec<PlanStep>,
         values: &SecretValues,
     ) -> Result<(), Failure> {
         for step in steps {
-            if self.session.dry_run.is_none() || matches!(step, PlanStep::RequireSameValue { .. }) {
+            let is_comparison = matches!(step, PlanStep::RequireSameValue { .. });
+            if is_comparison || self.session.dry_run.is_none() {
                 self.execute(owner, step, values).await?;
             }
         }
@@ -264,7 +269,7 @@ impl<'a> Reconciler<'a> {
 
     async fn execute(
         &mut self,
-        owner: &Owner,
+        owner: Option<&Owner>,
         step: PlanStep,
         values: &SecretValues,
     ) -> Result<(), Failure> {
@@ -272,12 +277,13 @@ impl<'a> Reconciler<'a> {
         match step {
             PlanStep::Warn(text) => self.session.warn(&text),
             PlanStep::RequireSameValue { docker_name, secret, only_if_used, refusal } => {
-                let request = v1::ApplySecretsRequest { dry_run: true, ..self.apply_request() };
-                let item = (secret.id.clone(), required_value(values, &docker_name)?);
-                let applied = apply(&mut self.manager, [Ok(item)], request).await?;
-                let has_changed =
-                    applied.iter().any(|result| result.change == secrets::SecretChange::Rotated);
-                if has_changed && (!only_if_used || self.is_used(owner, &secret).await?) {
+                let value = required_value(values, &docker_name)?;
+                let has_changed = self.would_rotate(&secret, value).await?;
+                if !has_changed {
+                    return Ok(());
+                }
+                let must_refuse = !only_if_used || self.is_used(owner, &secret).await?;
+                if must_refuse {
                     return Err(refused(&refusal.0));
                 }
             }
@@ -294,21 +300,39 @@ impl<'a> Reconciler<'a> {
             PlanStep::WriteTemplate { docker_name, name, request } => {
                 self.write_template(name, required_value(values, &docker_name)?, request).await?;
             }
-            PlanStep::LabelSecret(request) => drop(api.update_secret(request).await?),
+            PlanStep::LabelSecret(request) => {
+                api.update_secret(request).await?;
+            }
             PlanStep::ApplyValues(secrets) => self.apply_values(secrets, values).await?,
-            PlanStep::CreateService(request) => drop(api.create_service(request).await?),
-            PlanStep::UpdateService(request) => drop(api.update_service(request).await?),
+            PlanStep::CreateService(request) => {
+                api.create_service(request).await?;
+            }
+            PlanStep::UpdateService(request) => {
+                api.update_service(request).await?;
+            }
             PlanStep::RemoveService { id } => {
-                drop(if_found(api.remove_service(object_request(&id)).await)?)
+                if_found(api.remove_service(object_request(&id)).await)?;
             }
         }
         Ok(())
     }
 
+    /// Asks the manager whether applying `value` would give the secret a new version.
+    async fn would_rotate(
+        &mut self,
+        secret: &v1::SecretInfo,
+        value: &SecretBytes,
+    ) -> Result<bool, Failure> {
+        let request = v1::ApplySecretsRequest { dry_run: true, ..self.apply_request() };
+        let item = (secret.id.clone(), value);
+        let applied = apply(&mut self.manager, [Ok(item)], request).await?;
+        Ok(applied.iter().any(|result| result.change == secrets::SecretChange::Rotated))
+    }
+
     /// Each engine has its own copy of a project's files. A stack has one, wherever it is deployed from.
     fn origin(&self) -> &str {
         let machine = &self.facts.machine.name;
-        if ImportedVersions::is_valid_origin(machine) { machine } else { "-" }
+        if ImportedVersions::is_valid_origin(machine) { machine } else { SHARED_ORIGIN }
     }
 
     /// Docker delivers each file as it is, so a key that does not match its certificate is only a warning.
@@ -367,12 +391,15 @@ impl<'a> Reconciler<'a> {
         secrets: BTreeMap<String, String>,
         values: &SecretValues,
     ) -> Result<(), Failure> {
+        // A batch may exceed this by one value, and sealing adds overhead.
+        const BATCH_BYTES: usize = MAX_REQUEST_BYTES / 2;
         let mut batches: BTreeMap<usize, Vec<_>> = BTreeMap::new();
-        let mut bytes = 0;
-        for (value, id) in secrets {
-            let value = required_value(values, &value)?;
-            bytes += value.len();
-            batches.entry(bytes / (MAX_REQUEST_BYTES / 2)).or_default().push(Ok((id, value)));
+        let mut total_bytes = 0;
+        for (docker_name, id) in secrets {
+            let value = required_value(values, &docker_name)?;
+            total_bytes += value.len();
+            let batch_index = total_bytes / BATCH_BYTES;
+            batches.entry(batch_index).or_default().push(Ok((id, value)));
         }
         for batch in batches.into_values() {
             let request = self.apply_request();
@@ -403,8 +430,12 @@ impl<'a> Reconciler<'a> {
     }
 
     /// Whether a new value of the secret would reach a container that was created with the current one.
-    async fn is_used(&mut self, owner: &Owner, secret: &v1::SecretInfo) -> Result<bool, Failure> {
-        let Owner::Project(project) = owner else { return Ok(true) };
+    async fn is_used(
+        &mut self,
+        owner: Option<&Owner>,
+        secret: &v1::SecretInfo,
+    ) -> Result<bool, Failure> {
+        let Some(Owner::Project(project)) = owner else { return Ok(true) };
         let filters = json!({"label": [format!("{PROJECT_LABEL}={project}")]});
         let containers = self.session.engine.list("/containers/json", &filters).await?;
         // Under Docker, a stopped container reads its file again, but keeps the value of a variable.
@@ -420,7 +451,11 @@ impl<'a> Reconciler<'a> {
                 .filter(|container| is_variable || container["State"] == "running")
                 .flat_map(|container| items(&container["Mounts"]))
                 .any(|mount| is_volume_of(text(&mount["Name"]), name));
-            if is_mounted || !self.wait_for_tasks_to_exit(name).await? {
+            if is_mounted {
+                return Ok(true);
+            }
+            let all_exited = self.wait_for_tasks_to_exit(name).await?;
+            if !all_exited {
                 return Ok(true);
             }
         }

@@ -90,5 +90,6 @@ pub(crate) async fn retire(
     }
     let request =
         DockerRequest { owner: Owner::Project(project.clone()), secrets: Vec::new(), services };
-    reconciler.reconcile(&request, &SecretValues::new()).await.map(drop)
+    reconciler.reconcile(&request, &SecretValues::new()).await?;
+    Ok(())
 }

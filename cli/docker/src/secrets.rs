@@ -154,7 +154,8 @@ async fn update(session: &DockerSession, secret: &str, body: Body) -> Result<Res
     let mut spec = read_json(body).await?;
     let labels = parse_labels(&spec)?;
     let mut reconciler = Reconciler::connect(session).await?;
-    let old = find(&mut reconciler.manager, secret, false).await?;
+    let accepts_short_ids = false;
+    let old = find(&mut reconciler.manager, secret, accepts_short_ids).await?;
     if ![old.name.as_str(), ""].contains(&text(&spec["Name"])) {
         return Err(refused(&format!(
             "secret {} cannot get another name: create a new secret",
@@ -188,8 +189,11 @@ async fn update(session: &DockerSession, secret: &str, body: Body) -> Result<Res
                 session.templates.lock().simulated.extend(values);
             }
         }
-        _ if session.dry_run.is_some() => {}
-        (_, value) => replace(&mut reconciler.manager, old, labels, value).await?,
+        (_, value) => {
+            if session.dry_run.is_none() {
+                replace(&mut reconciler.manager, old, labels, value).await?;
+            }
+        }
     }
     Ok(empty_response(StatusCode::OK))
 }

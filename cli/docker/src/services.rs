@@ -241,7 +241,10 @@ async fn change_both(
     let before = reconciler.reconcile(&request, &SecretValues::new()).await?;
     let response = match session.forward(for_engine).await {
         Ok(response) if response.status().is_success() => response,
-        refused => return reconciler.undo(before).await.and(refused),
+        unsuccessful => {
+            reconciler.undo(before).await?;
+            return unsuccessful;
+        }
     };
     for service in &mut request.services {
         service.stage = ContainerStage::Replaced;
@@ -268,9 +271,9 @@ pub(crate) async fn show(session: &DockerSession, request: Request) -> Result<Re
     })
     .await?;
     // The engine reports an automatic rollback only to a client that waits for the update.
-    if let Some(mut service) = rolled_back
-        && session.may_roll_back.lock().await.remove(text(&service["ID"]))
-    {
+    let Some(mut service) = rolled_back else { return Ok(response) };
+    let was_updated_here = session.may_roll_back.lock().await.remove(text(&service["ID"]));
+    if was_updated_here {
         let restored = SwarmSpec::new(service["Spec"].take());
         session.warn_if_failed(sync_from_engine(session, &restored).await);
     }

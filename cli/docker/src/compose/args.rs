@@ -92,7 +92,8 @@ impl ComposeArgs {
 
     /// The first value of an option before the verb.
     pub(super) fn value(&self, name: &str) -> Option<&str> {
-        self.options.iter().find(|option| option.0 == name)?.1.as_deref()
+        let (_, value) = self.options.iter().find(|(option, _)| option == name)?;
+        value.as_deref()
     }
 
     /// Whether one of these options without a value is given, before or after the verb.

@@ -63,10 +63,9 @@ pub(crate) async fn create(
     reconciler.warn_of_loopback(&container, &service.record.files).await;
     let before = project.before_create(&mut reconciler, session, &name).await?;
     let response = session.forward(request).await;
+    let is_created = response.as_ref().is_ok_and(|response| response.status().is_success());
     match before {
-        Some(before) if !response.as_ref().is_ok_and(|response| response.status().is_success()) => {
-            reconciler.undo(before).await?
-        }
+        Some(before) if !is_created => reconciler.undo(before).await?,
         Some(before) if is_one_off(&container["Labels"]) && reconciler.can_retain() => {
             project.pending_restores.lock().await.insert(name, before);
         }
@@ -203,7 +202,8 @@ async fn refresh(
     }
     let services = vec![WantedService { name: service.to_owned(), wanted, before: None, stage }];
     let request = DockerRequest { owner, secrets: secrets.into_values().collect(), services };
-    reconciler.reconcile(&request, &values).await.map(drop)
+    reconciler.reconcile(&request, &values).await?;
+    Ok(())
 }
 
 /// Whether the engine agrees that a container's secret may come from this path. Otherwise, an operator who

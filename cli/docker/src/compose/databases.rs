@@ -56,16 +56,16 @@ impl ProjectModel {
                 .await?;
             let stays_down = command_line.verb == "create"
                 || command_line.has_flag(&["--no-start"])
-                || command_line.has_flag(&["--no-deps"]) && !names.contains(&server);
-            match items(&running).iter().find(|container| !is_one_off(&container["Labels"])) {
-                Some(container) => database.set_up(session, text(&container["Id"])).await?,
-                None if stays_down && !has_credential(session, database).await? => {
-                    return Err(refused(&format!(
-                        "secret {} needs its database: run 'keyhole docker compose up -d {server}' first",
-                        database.secret
-                    )));
-                }
-                None => {}
+                || (command_line.has_flag(&["--no-deps"]) && !names.contains(&server));
+            let container =
+                items(&running).iter().find(|container| !is_one_off(&container["Labels"]));
+            if let Some(container) = container {
+                database.set_up(session, text(&container["Id"])).await?;
+            } else if stays_down && !has_credential(session, database).await? {
+                return Err(refused(&format!(
+                    "secret {} needs its database: run 'keyhole docker compose up -d {server}' first",
+                    database.secret
+                )));
             }
         }
         Ok(())

@@ -59,8 +59,8 @@ impl ComposeResolver {
     ) -> Result<Self, Failure> {
         let mut copies = Vec::new();
         let first = command_line.value(FILE).map(str::to_owned);
-        let files = command_line.options.iter_mut().filter(|option| option.0 == FILE);
-        for file in files.filter_map(|option| option.1.as_mut()) {
+        let files = command_line.options.iter_mut().filter(|(name, _)| name == FILE);
+        for file in files.filter_map(|(_, value)| value.as_mut()) {
             let is_pipe = std::fs::metadata(&*file)
                 .is_ok_and(|metadata| !metadata.is_file() && !metadata.is_dir());
             let copy = match file.as_str() {
@@ -139,13 +139,12 @@ impl ComposeResolver {
             return Ok(());
         }
         self.discovered_files = self.listed_files().await?.unwrap_or_else(|| self.default_files());
-        if !self.discovered_files.is_empty()
-            && self
-                .full_config()
-                .await?
-                .is_ok_and(|config| sorted_lines(&config) == sorted_lines(full_config))
-        {
-            return Ok(());
+        if !self.discovered_files.is_empty() {
+            // They are the right files if they give the same project.
+            let config = self.full_config().await?;
+            if config.is_ok_and(|config| sorted_lines(&config) == sorted_lines(full_config)) {
+                return Ok(());
+            }
         }
         Err(Failure::new(
             "cannot tell which files Docker Compose reads for this project: name them with -f",

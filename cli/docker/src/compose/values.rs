@@ -46,7 +46,10 @@ async fn read_variable(
     let mut value = value.ok_or_else(|| {
         to_failure(&"it is not set: set it, or add it to the file .env of the main project")
     })?;
-    check_value_len(value.len().max(1) as u64).map_err(|error| to_failure(&error))?;
+    // Check only the upper limit here. Planning decides whether a value may be empty.
+    if !value.is_empty() {
+        check_value_len(value.len() as u64).map_err(|error| to_failure(&error))?;
+    }
     SecretBytes::copy_from(&mut value).map_err(|error| to_failure(&error))
 }
 

@@ -23,6 +23,7 @@ use crate::{launcher, program};
 const START_TIMEOUT: Duration = Duration::from_secs(15 * 60);
 const NOTICE_DELAY: Duration = Duration::from_secs(60);
 const POLL_INTERVAL: Duration = Duration::from_millis(250);
+const CONNECT_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// `first DEFAULT NAME…` prints the first of these variables that is set, by itself or as `NAME_FILE`.
 const FUNCTIONS: &str = r#"set -e
@@ -85,7 +86,7 @@ impl DatabaseContainer<'_> {
         while started.elapsed() < START_TIMEOUT {
             self.inspect_running().await?;
             let is_listening =
-                matches!(timeout(4 * POLL_INTERVAL, TcpStream::connect(address)).await, Ok(Ok(_)));
+                matches!(timeout(CONNECT_TIMEOUT, TcpStream::connect(address)).await, Ok(Ok(_)));
             if is_listening {
                 let login = self.run("client", "").await?;
                 if login.status.success() {

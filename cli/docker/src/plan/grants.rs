@@ -60,16 +60,22 @@ pub(super) fn merge(
     for grant in present {
         let is_from_docker = before.iter().any(|file| file.matches(grant));
         let is_free = !wanted.iter().any(|file| conflicts(&file.target, &grant.target));
-        match (is_from_docker, is_free) {
-            (true, true) => merged.dropped.push(grant.clone()),
-            (false, true) => merged.grants.push(grant.clone()),
-            (_, false) if is_from_docker && grant.pinned == 0 => {}
-            (_, false)
-                if merged.grants.iter().any(|kept| to_wanted_file(kept).same_source(grant)) => {}
-            (_, false) => merged.warnings.push(format!(
+        if is_free {
+            if is_from_docker {
+                merged.dropped.push(grant.clone());
+            } else {
+                merged.grants.push(grant.clone());
+            }
+            continue;
+        }
+        let is_from_operator = !is_from_docker || grant.pinned != 0;
+        if is_from_operator
+            && !merged.grants.iter().any(|kept| to_wanted_file(kept).same_source(grant))
+        {
+            merged.warnings.push(format!(
                 "service {service} gets another secret at {}, in place of an operator's grant of {}",
                 grant.target, grant.secret_name
-            )),
+            ));
         }
     }
     merged

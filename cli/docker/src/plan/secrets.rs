@@ -51,7 +51,8 @@ pub(super) fn plan(
             names.insert(wanted.name.clone(), wanted.name.clone());
             continue;
         }
-        if wanted.kind == (SecretKind::Value { is_empty: true }) && facts.level < 2 {
+        if wanted.kind == (SecretKind::Value { is_empty: true }) && facts.level < EMPTY_VALUE_LEVEL
+        {
             return Err(PlanRefusal(format!(
                 "secret {} is empty, which needs cluster level 2: give it a value, or upgrade all managers and type \
                  'keyhole cluster update --level 2'",
@@ -77,7 +78,8 @@ pub(super) fn plan(
                 )));
             }
             (Some(secret), _) => {
-                if plan_update(&request.owner, wanted, secret, facts, steps) {
+                let needs_apply = plan_update(&request.owner, wanted, secret, facts, steps);
+                if needs_apply {
                     to_apply.insert(wanted.name.clone(), secret.id.clone());
                 }
                 &secret.name

@@ -82,8 +82,8 @@ fn check_wanted(service: &WantedService, facts: &ClusterFacts) -> Result<(), Pla
     }
     for (index, file) in files.iter().enumerate() {
         // An older manager would ignore the field, and deliver the whole secret.
-        if (file.field.is_some() || file.reads.is_some()) && facts.level < 2 && !facts.is_read_only
-        {
+        let has_options = file.field.is_some() || file.reads.is_some();
+        if has_options && facts.level < FIELD_AND_READS_LEVEL && !facts.is_read_only {
             return refuse("field and reads need cluster level 2; raise it with 'keyhole cluster update --level 2'".to_owned());
         }
         if let Err(error) = keyhole_domain::FileMode::new(file.access.mode) {
@@ -174,16 +174,18 @@ fn create(
             ))
         };
         service.wanted.constraints.clear();
-        match &facts.machine.node {
-            _ if facts.level < 2 => steps.push(unrestricted_warning(
+        if facts.level < HOSTNAME_LIST_LEVEL {
+            steps.push(unrestricted_warning(
                 "a limit to its machines needs cluster level 2; raise it with 'keyhole cluster update --level 2'",
-            )),
-            Some(node) => service.wanted.constraints.push(format!("{MACHINES_PREFIX}{node}")),
-            None => steps.push(unrestricted_warning(&format!(
+            ));
+        } else if let Some(node) = &facts.machine.node {
+            service.wanted.constraints.push(format!("{MACHINES_PREFIX}{node}"));
+        } else {
+            steps.push(unrestricted_warning(&format!(
                 "no node has the engine's host name {}; limit its services with 'keyhole service update SERVICE \
                  --constraint-add node.hostname==NAME'",
                 facts.machine.name
-            ))),
+            )));
         }
     }
     let labels = owner_labels(owner, &service.name).into_iter().collect();
@@ -247,8 +249,9 @@ fn merge(
     let mut on_rotate = spec.labels.get(OnRotate::LABEL).cloned();
     merge_setting(&mut on_rotate, before.on_rotate.clone(), record.on_rotate.clone());
     set_label(spec, OnRotate::LABEL, on_rotate);
-    // Below level 3 these settings are Docker's alone. The first change after the upgrade applies them.
-    if facts.level < 3 {
+    // Below this level, these settings are Docker's alone. The first change after the upgrade
+    // applies them.
+    if facts.level < UPDATE_CONFIG_LEVEL {
         record.parallelism = None;
         record.monitor_millis = None;
     }
@@ -323,7 +326,8 @@ fn retire(
         }
     }
     set_label(&mut spec, RECORD_LABEL, record.label());
-    steps.extend(update(found, &spec, false));
+    let can_retain = false;
+    steps.extend(update(found, &spec, can_retain));
 }
 
 /// Removes the grants that no operator has modified, from both the spec and the record.
@@ -395,7 +399,8 @@ pub(crate) fn release_secret(service: &v1::ServiceInfo, secret: &str) -> Vec<Pla
     // The second update makes the previous spec forget the secret, even if it was pinned.
     let empty_update =
         v1::UpdateServiceRequest { service: service.id.clone(), ..Default::default() };
-    steps.extend(update(service, &spec, false));
+    let can_retain = false;
+    steps.extend(update(service, &spec, can_retain));
     steps.push(PlanStep::UpdateService(empty_update));
     steps
 }

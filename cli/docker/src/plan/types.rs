@@ -12,6 +12,13 @@ pub(crate) const STACK_LABEL: &str = "com.docker.stack.namespace";
 /// The label of a project's secret with the path of its file. It is empty for a variable.
 pub(crate) const FILE_LABEL: &str = "keyhole.file";
 
+// The cluster levels that features need.
+pub(super) const EMPTY_VALUE_LEVEL: u32 = 2;
+pub(super) const FIELD_AND_READS_LEVEL: u32 = 2;
+pub(super) const HOSTNAME_LIST_LEVEL: u32 = 2;
+const RETAINED_GRANTS_LEVEL: u32 = 2;
+pub(super) const UPDATE_CONFIG_LEVEL: u32 = 3;
+
 /// On whose behalf a command acts.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(crate) enum Owner {
@@ -124,7 +131,7 @@ pub(crate) struct ClusterFacts {
 impl ClusterFacts {
     /// Whether running containers can keep their grants while the service gets others.
     pub(crate) fn can_retain(&self) -> bool {
-        self.level >= 2 && !self.machine.shares_tasks
+        self.level >= RETAINED_GRANTS_LEVEL && !self.machine.shares_tasks
     }
 }
 

@@ -12,11 +12,14 @@ const SHORT_FLAGS: [char; 5] = ['d', 'i', 'P', 'q', 't'];
 /// Removes each `--secret` from the arguments, which begin with the verb, and returns the values.
 pub(super) fn take_secrets(args: &mut Vec<OsString>) -> Result<Vec<String>, Failure> {
     let mut secrets = Vec::new();
-    let verb = usize::from(args.first().is_some_and(|arg| arg == "container"));
-    if args.get(verb).is_none_or(|verb| verb != "run" && verb != "create") {
+    let verb_index = match args.first() {
+        Some(noun) if noun == "container" => 1,
+        _ => 0,
+    };
+    if args.get(verb_index).is_none_or(|verb| verb != "run" && verb != "create") {
         return Ok(secrets);
     }
-    let mut rest = args.split_off(verb + 1).into_iter();
+    let mut rest = args.split_off(verb_index + 1).into_iter();
     while let Some(arg) = rest.next() {
         let text = arg.to_string_lossy().into_owned();
         if let Some(secret) = text.strip_prefix("--secret=") {
