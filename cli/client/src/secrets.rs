@@ -14,6 +14,9 @@ use tonic::Status;
 use crate::manager::ManagerClient;
 use crate::seal::{SealPurpose, SealRecipient};
 
+/// The cluster level that templates need.
+const TEMPLATE_LEVEL: u32 = 2;
+
 /// What [`apply`] did to a secret.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum SecretChange {
@@ -41,12 +44,16 @@ pub struct AppliedSecret {
 
 impl From<v1::secrets_applied::Item> for AppliedSecret {
     fn from(item: v1::secrets_applied::Item) -> Self {
-        let change = match (item.created, item.rotated, item.labelled) {
-            (true, ..) => SecretChange::Created,
-            (_, true, _) => SecretChange::Rotated,
-            _ if item.kept => SecretChange::Kept,
-            (.., true) => SecretChange::Labelled,
-            _ => SecretChange::Unchanged,
+        let change = if item.created {
+            SecretChange::Created
+        } else if item.rotated {
+            SecretChange::Rotated
+        } else if item.kept {
+            SecretChange::Kept
+        } else if item.labelled {
+            SecretChange::Labelled
+        } else {
+            SecretChange::Unchanged
         };
         Self { secret: item.secret.unwrap_or_default(), change, inputs: item.inputs }
     }
@@ -119,7 +126,7 @@ pub async fn apply<V: Borrow<SecretBytes>>(
     request: v1::ApplySecretsRequest,
 ) -> Result<Vec<AppliedSecret>, Failure> {
     if request.template {
-        manager.require_level(2, "a template").await?;
+        manager.require_level(TEMPLATE_LEVEL, "a template").await?;
     }
     let items = seal(&manager.seal_recipient().await?, SealPurpose::Apply, items)?;
     let to_failure = refusal_for(&items);

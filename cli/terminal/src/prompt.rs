@@ -186,13 +186,15 @@ impl Answer {
     }
 
     fn erase_word(&mut self) {
+        self.erase_while(|byte| byte == b' ');
+        self.erase_while(|byte| byte != b' ');
+    }
+
+    /// Erases matching bytes from the end of the last line.
+    fn erase_while(&mut self, matches: impl Fn(u8) -> bool) {
         let line_start = self.line_start();
-        for blanks in [true, false] {
-            while self.length > line_start
-                && (self.bytes.as_slice()[self.length - 1] == b' ') == blanks
-            {
-                self.length -= 1;
-            }
+        while self.length > line_start && matches(self.bytes.as_slice()[self.length - 1]) {
+            self.length -= 1;
         }
     }
 

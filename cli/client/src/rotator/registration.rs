@@ -130,7 +130,8 @@ impl Registration {
             };
             manager.api.update_service(request).await?;
         }
-        remove(manager, &self.login).await.map(drop)
+        remove(manager, &self.login).await?;
+        Ok(())
     }
 }
 

@@ -31,15 +31,22 @@ pub fn format_interval(time: Duration) -> String {
     format!("{}{unit}", seconds / length)
 }
 
+/// Creates the directory that will contain `file`, as [`create_directory`] does.
 pub fn create_parent(file: &Path) -> Result<(), Failure> {
-    file.parent().map_or(Ok(()), create_directory)
+    match file.parent() {
+        Some(parent) => create_directory(parent),
+        None => Ok(()),
+    }
 }
 
+/// Creates a directory and its missing ancestors one at a time, so that each gets mode 0755.
 pub fn create_directory(path: &Path) -> Result<(), Failure> {
     if path.as_os_str().is_empty() || path.exists() {
         return Ok(());
     }
-    create_parent(path)?;
+    if let Some(parent) = path.parent() {
+        create_directory(parent)?;
+    }
     fs::create_dir_all(path)
         .and_then(|()| fs::set_permissions(path, Permissions::from_mode(0o755)))
         .map_err(|error| write_error(path, &error))

@@ -30,12 +30,14 @@ impl FromStr for Filter {
             text.split_once('=').ok_or("a filter is written key=value, for example name=db")?;
         let key = key.trim().to_ascii_lowercase();
         let value = value.trim().to_owned();
-        let pattern = match key.as_str() {
-            "label" | "node.label" => None,
-            _ if !value.contains(['*', '?']) => None,
-            "id" | "name" | "names" => Some(value.parse::<Pattern>()),
+        let is_label = key == "label" || key == "node.label";
+        let pattern = if is_label || !value.contains(['*', '?']) {
+            None
+        } else if matches!(key.as_str(), "id" | "name" | "names") {
+            Some(value.parse::<Pattern>())
+        } else {
             // The other filters ignore upper and lower case.
-            _ => Some(value.to_ascii_lowercase().parse()),
+            Some(value.to_ascii_lowercase().parse())
         };
         let pattern = pattern.transpose().map_err(|error| error.to_string())?;
         Ok(Self { key, value, pattern })

@@ -1,5 +1,8 @@
 //! Aligns columns as Docker does: at least ten characters wide, with three spaces between them.
 
+const MIN_WIDTH: usize = 10;
+const PADDING: usize = 3;
+
 /// Aligns lines whose cells are separated by tabs. Each column is as wide as its widest cell. Lines
 /// have no spaces at the end.
 pub(crate) fn align(lines: &[String]) -> String {
@@ -8,7 +11,8 @@ pub(crate) fn align(lines: &[String]) -> String {
     let widths: Vec<usize> = (0..columns)
         .map(|column| {
             let cells = rows.iter().filter_map(|row| row.get(column));
-            (cells.map(|cell| cell.chars().count()).max().unwrap_or(0) + 3).max(10)
+            let widest = cells.map(|cell| cell.chars().count()).max().unwrap_or(0);
+            (widest + PADDING).max(MIN_WIDTH)
         })
         .collect();
     let mut text = String::new();

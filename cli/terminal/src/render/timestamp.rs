@@ -79,11 +79,19 @@ impl TemplateTime {
 
     /// One element of a layout. `exact` is this time as RFC 3339.
     fn element(self, element: &str, exact: &str) -> String {
+        // Offsets in `2006-01-02T15:04:05`.
+        const SHORT_YEAR: usize = 2;
+        const MONTH: usize = 5;
+        const DAY: usize = 8;
+        const HOUR: usize = 11;
+        const MINUTE: usize = 14;
+        const SECOND: usize = 17;
+
         let two_digits = |at: usize| &exact[at..at + 2];
         let short = |at: usize| two_digits(at).trim_start_matches('0');
-        let hour: usize = two_digits(11).parse().unwrap_or(0);
+        let hour: usize = two_digits(HOUR).parse().unwrap_or(0);
         let twelve_hours = (hour + 11) % 12 + 1;
-        let month = MONTHS[two_digits(5).parse::<usize>().map_or(0, |month| month.max(1) - 1)];
+        let month = MONTHS[two_digits(MONTH).parse::<usize>().map_or(0, |month| month.max(1) - 1)];
         let weekday = WEEKDAYS[usize::try_from(self.0 / 86_400_000_000_000 % 7).unwrap_or(0)];
         match element {
             "January" => month.to_owned(),
@@ -92,19 +100,19 @@ impl TemplateTime {
             "Mon" => weekday[..3].to_owned(),
             "2006" => exact[..4].to_owned(),
             "_2006" => format!("_{}", &exact[..4]),
-            "06" => two_digits(2).to_owned(),
-            "01" => two_digits(5).to_owned(),
-            "1" => short(5).to_owned(),
-            "02" => two_digits(8).to_owned(),
-            "2" => short(8).to_owned(),
-            "_2" => format!("{:>2}", short(8)),
-            "15" => two_digits(11).to_owned(),
+            "06" => two_digits(SHORT_YEAR).to_owned(),
+            "01" => two_digits(MONTH).to_owned(),
+            "1" => short(MONTH).to_owned(),
+            "02" => two_digits(DAY).to_owned(),
+            "2" => short(DAY).to_owned(),
+            "_2" => format!("{:>2}", short(DAY)),
+            "15" => two_digits(HOUR).to_owned(),
             "03" => format!("{twelve_hours:02}"),
             "3" => twelve_hours.to_string(),
-            "04" => two_digits(14).to_owned(),
-            "4" => two_digits(14).parse().unwrap_or(0_u8).to_string(),
-            "05" => two_digits(17).to_owned(),
-            "5" => two_digits(17).parse().unwrap_or(0_u8).to_string(),
+            "04" => two_digits(MINUTE).to_owned(),
+            "4" => two_digits(MINUTE).parse().unwrap_or(0_u8).to_string(),
+            "05" => two_digits(SECOND).to_owned(),
+            "5" => two_digits(SECOND).parse().unwrap_or(0_u8).to_string(),
             "PM" => if hour < 12 { "AM" } else { "PM" }.to_owned(),
             "pm" => if hour < 12 { "am" } else { "pm" }.to_owned(),
             "MST" => "UTC".to_owned(),

@@ -46,14 +46,16 @@ fn pieces(format: &str) -> Result<Vec<Piece>, TemplateError> {
         }
         found.push(Piece::Text(text.to_owned()));
         let end = action_end(after)?;
-        let mut action = &after[usize::from(trims_before)..end];
+        let start = if trims_before { "-".len() } else { 0 };
+        let mut action = &after[start..end];
         trim_next =
             action.ends_with('-') && action[..action.len() - 1].ends_with(char::is_whitespace);
         if trim_next {
             action = &action[..action.len() - 1];
         }
         let action = action.trim();
-        if !(action.starts_with("/*") && action.ends_with("*/")) {
+        let is_comment = action.starts_with("/*") && action.ends_with("*/");
+        if !is_comment {
             found.push(Piece::Action(action.to_owned()));
         }
         rest = &after[end + 2..];
