@@ -46,21 +46,31 @@ pub(crate) fn assignment(bytes: &[u8]) {
     let _ = decode_stream(chunks, EdgeKeyPair::from_secret(key), info, &values);
 }
 
-/// Reads the input as the state that a worker saved. First the input is the decrypted content, then
-/// the whole memfd. The memfd must be refused, because its bytes were not encrypted with the right
-/// key. The next worker must still be able to save its own state there.
+/// Reads the input as what a worker leaves to the next: the decrypted state, the state's whole
+/// memfd, and the table of handles.
 pub(crate) fn node_state(bytes: &[u8]) {
     if let Ok(state) = v1::NodeState::decode(bytes) {
         let _ = SavedState::try_from(state);
     }
+    open_forged_state(bytes);
+    load_handle_counts(bytes);
+}
+
+/// Opens the input as the state's memfd. It must be refused, because it was not encrypted with the
+/// right key. The next worker must still be able to save its own state there.
+fn open_forged_state(bytes: &[u8]) {
     let key = || STATE_KEY.map().expect("there is memory");
     let file = memfd_with(bytes);
     let duplicate = file.try_clone().expect("a descriptor");
     let (mut memory, found) = StateMemory::open(file, key()).expect("there is memory");
     assert!(matches!(found, Ok(None) | Err(_)), "a forged state opens");
     memory.save(&SavedState::default(), BTreeMap::new(), |_| None).expect("there is memory");
-    let found = StateMemory::open(duplicate, key()).expect("there is memory").1;
+    let (_, found) = StateMemory::open(duplicate, key()).expect("there is memory");
     assert!(matches!(found, Ok(Some(_))), "what follows it does not open");
+}
+
+/// Loads the input as the table of handles, which must remain usable.
+fn load_handle_counts(bytes: &[u8]) {
     let table = File::from(HandleCounts::create().expect("there is memory"));
     table.write_all_at(bytes, 0).expect("there is memory");
     let handles = HandleCounts::load(table.into()).expect("there is memory");

@@ -8,6 +8,7 @@
 //! Invariant: a node accepts a delta only if
 //! [`Revision::may_follow`](keyhole_domain::Revision::may_follow) allows the new revision.
 
+use std::io;
 use std::time::Duration;
 
 use keyhole_domain::{Assignment, AssignmentDelta, FileMode, Labels, NodeId, Revision};
@@ -93,8 +94,8 @@ async fn stream_assignments(
     world: World,
     replica: RaftHandle,
     mut stream: TcpStream,
-) -> Option<()> {
-    let node = fixtures::node(stream.read_u64().await.ok()?);
+) -> io::Result<()> {
+    let node = fixtures::node(stream.read_u64().await?);
     let mut changes = replica.subscribe();
     let mut sent: Option<Assignment> = None;
     loop {
@@ -103,9 +104,9 @@ async fn stream_assignments(
         if !delta.is_empty() {
             sent = Some(assignment);
             let delta_id = store_delta(&world, delta);
-            stream.write_u64(delta_id).await.ok()?;
+            stream.write_u64(delta_id).await?;
         }
-        wait_for_change(&mut changes, node).await?;
+        wait_for_change(&mut changes, node).await.map_err(io::Error::other)?;
         sleep(COALESCE_DELAY).await;
     }
 }
@@ -113,13 +114,15 @@ async fn stream_assignments(
 async fn wait_for_change(
     changes: &mut tokio::sync::broadcast::Receiver<keyhole_manager::raft::StateChange>,
     node: NodeId,
-) -> Option<()> {
+) -> Result<(), RecvError> {
     loop {
-        match changes.recv().await {
-            Ok(change) if change.nodes.contains(&node) => return Some(()),
-            Ok(_) => {}
-            Err(RecvError::Lagged(_)) => return Some(()),
-            Err(RecvError::Closed) => return None,
+        let may_affect_node = match changes.recv().await {
+            Ok(change) => change.nodes.contains(&node),
+            Err(RecvError::Lagged(_)) => true,
+            Err(RecvError::Closed) => return Err(RecvError::Closed),
+        };
+        if may_affect_node {
+            return Ok(());
         }
     }
 }
@@ -146,23 +149,19 @@ pub(crate) async fn run(world: World, number: u64) -> turmoil::Result {
     }
 }
 
-async fn follow(
-    world: &World,
-    number: u64,
-    manager: u64,
-    last_revision: &mut Revision,
-) -> Option<()> {
+/// Applies one manager's deltas, until the connection fails or a delta is refused.
+async fn follow(world: &World, number: u64, manager: u64, last_revision: &mut Revision) {
     let connect = TcpStream::connect((fixtures::manager_host(manager), PORT));
-    let mut stream = timeout(IDLE_TIMEOUT, connect).await.ok()?.ok()?;
-    stream.write_u64(number).await.ok()?;
+    let Ok(Ok(mut stream)) = timeout(IDLE_TIMEOUT, connect).await else { return };
+    let Ok(()) = stream.write_u64(number).await else { return };
+
     let mut current: Option<Assignment> = None;
-    loop {
-        let delta_id = timeout(IDLE_TIMEOUT, stream.read_u64()).await.ok()?.ok()?;
+    while let Ok(Ok(delta_id)) = timeout(IDLE_TIMEOUT, stream.read_u64()).await {
         let mut world = world.lock();
-        let delta = world.deltas.get(&delta_id).cloned()?;
+        let Some(delta) = world.deltas.get(&delta_id).cloned() else { return };
         if !delta.results_in.may_follow(*last_revision) {
             world.counts.refused += 1;
-            return None;
+            return;
         }
         match delta.apply(current.as_ref()) {
             Ok(assignment) => {
@@ -175,7 +174,7 @@ async fn follow(
             }
             Err(error) => {
                 world.check(Err(format!("n{number} cannot follow m{manager}: {error}")));
-                return None;
+                return;
             }
         }
     }

@@ -169,7 +169,10 @@ impl Simulation<'_> {
                 world.counts.snapshots += u64::from(world.checker.purged(*member) > purged);
             }
         }
-        world.violation.take().map_or(Ok(()), Err)
+        match world.violation.take() {
+            Some(violation) => Err(violation),
+            None => Ok(()),
+        }
     }
 
     fn read<R>(&self, member: u64, read: impl FnOnce(&keyhole_state::State) -> R) -> Option<R> {
@@ -193,8 +196,8 @@ impl Simulation<'_> {
     fn is_founder_ready(&self, member: u64) -> bool {
         let Some(running) = self.world.lock().running.get(&member).cloned() else { return false };
         let status = running.replica.status();
-        let votes = status.members.iter().filter(|(_, (_, votes))| *votes);
-        votes.map(|(id, _)| *id).eq(1..=FOUNDERS)
+        let voters = status.members.iter().filter(|(_id, (_peer, is_voter))| *is_voter);
+        voters.map(|(id, _)| *id).eq(1..=FOUNDERS)
             && running.replica.read(|state| {
                 (1..=NODES).all(|n| !state.assignment(fixtures::node(n)).tasks.is_empty())
             })

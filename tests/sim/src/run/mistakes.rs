@@ -126,6 +126,9 @@ impl Simulation<'_> {
             world.trace.record((self.now_ms, indexes));
             world.counts.mistakes.differing += world.checker.same_state.check(&world.running)?;
         }
-        world.violation.take().map_or(Ok(()), Err)
+        match world.violation.take() {
+            Some(violation) => Err(violation),
+            None => Ok(()),
+        }
     }
 }

@@ -68,6 +68,16 @@ const INCURABLE_DURATION_MS: u64 = 50_000;
 /// How long the cluster is slow, in simulated milliseconds. A stall would show after a third of this time.
 const SLOW_DURATION_MS: u64 = 20_000;
 
+/// The direction of a link between the leader and another manager.
+#[derive(Clone, Copy)]
+enum Direction {
+    FromLeader,
+    ToLeader,
+}
+
+/// The packet limit of a link that refuses connections.
+const BLOCKED: usize = 0;
+
 impl Simulation<'_> {
     /// A leader that has lost its majority must not prevent a connected majority from electing
     /// another leader.
@@ -109,16 +119,17 @@ impl Simulation<'_> {
     }
 
     pub(super) fn run_leader_packet_loss(&mut self) -> Result<(), String> {
-        self.replace_stalled_leader(|leader, other| ((leader, other), SMALL_PACKET))
+        self.replace_stalled_leader(Direction::FromLeader, SMALL_PACKET)
     }
 
     pub(super) fn run_firewalled_leader(&mut self) -> Result<(), String> {
-        self.replace_stalled_leader(|leader, other| ((other, leader), 0))
+        self.replace_stalled_leader(Direction::ToLeader, BLOCKED)
     }
 
     fn replace_stalled_leader(
         &mut self,
-        limit: fn(u64, u64) -> ((u64, u64), usize),
+        direction: Direction,
+        max_packet_bytes: usize,
     ) -> Result<(), String> {
         // While the third manager is being promoted, the others cannot elect a leader without the first one.
         self.run_until(
@@ -127,8 +138,11 @@ impl Simulation<'_> {
             Self::has_settled_voters,
         )?;
         let (leader, term) = self.leader()?;
-        self.world.lock().packet_limits =
-            (1..=FOUNDERS).map(|other| limit(leader, other)).collect();
+        let links = (1..=FOUNDERS).map(|other| match direction {
+            Direction::FromLeader => (leader, other),
+            Direction::ToLeader => (other, leader),
+        });
+        self.world.lock().packet_limits = links.map(|link| (link, max_packet_bytes)).collect();
         self.run_until(REPLACEMENT_TIMEOUT_MS, "the stalled leader stays", |sim| {
             sim.newest_term() > term
         })?;
@@ -194,8 +208,8 @@ impl Simulation<'_> {
         let world = self.world.lock();
         world.running.iter().filter(|(id, _)| **id <= last).all(|(_, running)| {
             let status = running.replica.status();
-            let votes = status.members.iter().filter(|(_, (_, votes))| *votes);
-            votes.map(|(id, _)| *id).eq(1..=last)
+            let voters = status.members.iter().filter(|(_id, (_peer, is_voter))| *is_voter);
+            voters.map(|(id, _)| *id).eq(1..=last)
         })
     }
 
