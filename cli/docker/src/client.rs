@@ -82,6 +82,7 @@ async fn run_docker(mut args: DockerArgs, global: &GlobalOptions) -> Result<(), 
     {
         return Err(not_deployed(NO_EXTENSION));
     }
+
     // Handle signals first, so that the socket's directory is removed on exit.
     let mut signals = HandledSignals::install()?;
     let engine = DockerEngine::find(&args).await?;
@@ -93,6 +94,7 @@ async fn run_docker(mut args: DockerArgs, global: &GlobalOptions) -> Result<(), 
         let command = proxied_command(&args, &replayed, &socket, Stdio::null())?;
         dry_run(command, &proxy.session, &mut signals).await?;
     }
+
     let mut session = DockerSession::new(engine, global);
     session.accepts_short_ids = ["secret", "inspect"].contains(&args.verb());
     session.removes_stack = args.verb() == "stack";
@@ -100,6 +102,7 @@ async fn run_docker(mut args: DockerArgs, global: &GlobalOptions) -> Result<(), 
     let socket = PrivateSocket::open(&proxy)?;
     let mut command = proxied_command(&args, &replayed, &socket, Stdio::inherit())?;
     let outcome = run_to_completion(&mut command, &mut signals).await;
+
     if proxy.run_secrets.is_some() || ["rm", "stop", "container", "system"].contains(&args.verb()) {
         let session = Arc::clone(&proxy.session);
         proxy.session.cleanups.add(async move { run::clean_up(&session).await });
@@ -141,6 +144,7 @@ async fn dry_run(
     Err(not_deployed(refusal))
 }
 
+/// Prints the refusal, and returns a failure that only sets the exit code.
 fn not_deployed(refusal: impl Display) -> Failure {
     // Docker's client would have exited with 1.
     Console::stdio().report(&Failure::new(format!("nothing was deployed: {refusal}")), 1);
@@ -155,6 +159,7 @@ async fn run_compose(args: DockerArgs, global: &GlobalOptions) -> Result<(), Fai
     if command_line.asks_for_help() || !involves_keyhole {
         return Err(exec_docker(args.all()));
     }
+
     let mut proxy = Proxy::new(DockerSession::new(DockerEngine::find(&args).await?, global));
     let resolver = ComposeResolver::new(args.global_options(), command_line)?;
     if uses_existing {
@@ -168,6 +173,7 @@ async fn run_compose(args: DockerArgs, global: &GlobalOptions) -> Result<(), Fai
         proxy.session.warn_if_failed(project::after_down(&proxy.session, &resolver).await);
         return Ok(());
     }
+
     let project = Arc::new(ComposeProject::open(&proxy.session, resolver).await?);
     if !project.needs_keyhole(&proxy.session).await {
         return Err(program::spawn_error(&project.resolver.original_command().as_std_mut().exec()));

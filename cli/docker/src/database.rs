@@ -85,6 +85,7 @@ impl Database {
             &server_settings.user,
         )
         .map_err(Failure::new)?;
+
         let mut manager = session.manager().await?;
         let login = registration.login_for(&mut manager, &mut setup).await?;
         container.run_sql(&setup.sql().map_err(Failure::new)?).await?;
@@ -93,6 +94,7 @@ impl Database {
         rotator.start(&mut manager, &registration, &section, &text).await
     }
 
+    /// Checks that this machine and project may rotate the secret, and returns its registration.
     async fn registration(&self, session: &DockerSession) -> Result<Registration, Failure> {
         if !rustix::process::geteuid().is_root()
             || matches!(session.engine, DockerEngine::Remote(_))
@@ -103,10 +105,12 @@ impl Database {
         }
         self.dialect.require_client().map_err(Failure::new)?;
         LocalRotator::check(&self.secret).await?;
+
         let mut reconciler = Reconciler::connect(session).await?;
         reconciler.manager.require_level(DATABASE_LEVEL, "'database'").await?;
         let registration =
             Registration::new(&session.global, &mut reconciler.manager, &self.secret).await?;
+
         let login = reconciler.secret(&registration.login).await?;
         match login.as_ref().map(|login| login.labels.get(OWNER_LABEL)) {
             Some(Some(found)) if *found == owner(&self.project, &registration) => {}
@@ -157,6 +161,8 @@ fn owner(project: &str, registration: &Registration) -> String {
     format!("{project}@{}", registration.hostname)
 }
 
+/// Fails if the rotator's service is constrained to another machine.
+///
 /// All rotators share one service, so only an operator may let a second machine read their logins.
 fn check_machine(rotator: Option<v1::ServiceInfo>, hostname: &str) -> Result<(), Failure> {
     for constraint in rotator.and_then(|service| service.spec).unwrap_or_default().constraints {

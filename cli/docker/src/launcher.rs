@@ -29,6 +29,7 @@ pub(crate) async fn add_to(
     let image = session.engine.get(&format!("/images/{name}/json")).await?;
     // Docker's client then pulls the image, and asks again.
     let image = image.ok_or_else(|| tonic::Status::not_found(format!("No such image: {name}")))?;
+
     let mut environment = environment.clone();
     for name in env_names(container) {
         if !environment.files.is_empty()
@@ -37,12 +38,14 @@ pub(crate) async fn add_to(
             environment.kept.push(name.to_owned());
         }
     }
+
     let mut launcher = vec![json!(PATH)];
     launcher.extend(environment.to_args().into_iter().map(Value::from));
     launcher.push(json!("--"));
     wrap_command(container, &image["Config"], &launcher)?;
     launcher.insert(1, json!("--health-check"));
     wrap_health_check(container, &image["Config"], &launcher);
+
     let volume =
         session.launcher_volume.get_or_try_init(|| volume::ensure(&session.engine, &image)).await?;
     let mut mounts = items(&container["HostConfig"]["Mounts"]).to_vec();
@@ -56,6 +59,8 @@ pub(crate) fn env_names(request: &Value) -> impl Iterator<Item = &str> {
     items(&request["Env"]).iter().filter_map(|entry| Some(text(entry).split_once('=')?.0))
 }
 
+/// Prepends the launcher to the container's entry point.
+///
 /// The engine ignores the image's command once there is an entry point, so this applies the engine's defaults.
 fn wrap_command(container: &mut Value, image: &Value, launcher: &[Value]) -> Result<(), Failure> {
     if items(&container["Entrypoint"]).is_empty() && items(&container["Cmd"]).is_empty() {
@@ -78,6 +83,7 @@ fn wrap_command(container: &mut Value, image: &Value, launcher: &[Value]) -> Res
 fn wrap_health_check(container: &mut Value, image: &Value, launcher: &[Value]) {
     let mut check = image["Healthcheck"].clone();
     for (key, setting) in container["Healthcheck"].as_object().into_iter().flatten() {
+        // An empty or zero setting is inherited from the image.
         if ![Value::Null, json!(0), json!([])].contains(setting) {
             check[key] = setting.clone();
         }

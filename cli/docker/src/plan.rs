@@ -40,6 +40,7 @@ pub(crate) fn plan(
         }
         services::plan(request, service, facts, &mut steps)?;
     }
+
     // A comparison can still refuse the command, so all of them come first.
     let (comparisons, changes): (Vec<_>, Vec<_>) =
         steps.into_iter().partition(|step| matches!(step, PlanStep::RequireSameValue { .. }));

@@ -109,6 +109,8 @@ async fn handle(State(proxy): State<Proxy>, request: Request) -> Response {
     })
 }
 
+/// Returns a response to `/_ping`.
+///
 /// Every Docker client pings first. Answering in the engine's place lets `docker secret` work on
 /// machines without an engine.
 fn ping() -> Response {

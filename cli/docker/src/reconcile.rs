@@ -25,7 +25,7 @@ use crate::plan::{
 use crate::record::WantedFile;
 use crate::session::DockerSession;
 
-/// How often to plan and execute when concurrent changes conflict.
+/// How many times to plan and execute when concurrent changes conflict.
 const MAX_ATTEMPTS: usize = 5;
 /// How long a task may outlive its container.
 const TASK_EXIT_TIMEOUT: Duration = Duration::from_secs(5);
@@ -183,6 +183,7 @@ impl<'a> Reconciler<'a> {
                 Box::pin(self.remove_secret(name)).await?;
             }
         }
+
         for name in &secret.services {
             let service = self.wait_for(name, |service| !retains(service, &secret.id)).await?;
             if let Some(service) = service {
@@ -227,6 +228,7 @@ impl<'a> Reconciler<'a> {
         }
     }
 
+    /// Fetches the secrets and services that planning this request needs.
     async fn facts_for(&mut self, request: &DockerRequest) -> Result<ClusterFacts, Failure> {
         let mut facts = self.facts.clone();
         let candidates = request
@@ -244,6 +246,7 @@ impl<'a> Reconciler<'a> {
         {
             facts.secrets.entry(text(&simulated["Spec"]["Name"]).to_owned()).or_default();
         }
+
         for service in &request.services {
             if let Some(found) = self.service(&service.name).await? {
                 facts.services.insert(found.name.clone(), found);
@@ -252,6 +255,9 @@ impl<'a> Reconciler<'a> {
         Ok(facts)
     }
 
+    /// Executes the steps in order. A dry run only compares values.
+    ///
+    /// Only [`PlanStep::RequireSameValue`] needs `owner`, to find a project's containers.
     async fn execute_all(
         &mut self,
         owner: Option<&Owner>,
@@ -329,13 +335,16 @@ impl<'a> Reconciler<'a> {
         Ok(applied.iter().any(|result| result.change == secrets::SecretChange::Rotated))
     }
 
-    /// Each engine has its own copy of a project's files. A stack has one, wherever it is deployed from.
+    /// Returns the *origin*: the name under which the manager remembers the version that it last
+    /// imported from a file. Each engine has its own copy of a project's files, so this is the
+    /// engine's host name. A stack has one origin, wherever it is deployed from.
     fn origin(&self) -> &str {
         let machine = &self.facts.machine.name;
         if ImportedVersions::is_valid_origin(machine) { machine } else { SHARED_ORIGIN }
     }
 
-    /// Docker delivers each file as it is, so a key that does not match its certificate is only a warning.
+    /// Returns a request to apply values, without its items. Docker delivers each file as it is,
+    /// so `force` makes a key that does not match its certificate only a warning.
     fn apply_request(&self) -> v1::ApplySecretsRequest {
         let origin = self.origin().to_owned();
         v1::ApplySecretsRequest { origin, force: true, allow_empty: true, ..Default::default() }
@@ -401,6 +410,7 @@ impl<'a> Reconciler<'a> {
             let batch_index = total_bytes / BATCH_BYTES;
             batches.entry(batch_index).or_default().push(Ok((id, value)));
         }
+
         for batch in batches.into_values() {
             let request = self.apply_request();
             for applied in apply(&mut self.manager, batch, request).await? {
@@ -410,6 +420,7 @@ impl<'a> Reconciler<'a> {
         Ok(())
     }
 
+    /// Prints the manager's warnings, and what has happened to the secret.
     pub(crate) fn report(&self, applied: &AppliedSecret) {
         let v1::SecretChanged { name, version, warnings, .. } = &applied.secret;
         for warning in warnings {
@@ -482,7 +493,7 @@ fn is_conflict(failure: &Failure) -> bool {
     matches!(failure.grpc_code(), Some(Code::Aborted | Code::AlreadyExists))
 }
 
-/// An ambiguous id prefix also counts as not found.
+/// Maps "not found" to `None`. An ambiguous id prefix also counts as not found.
 fn if_found<T>(response: Result<Response<T>, Status>) -> Result<Option<T>, Status> {
     match response {
         Ok(found) => Ok(Some(found.into_inner())),
@@ -502,6 +513,7 @@ fn matching_node<'n>(engine: &str, nodes: impl Iterator<Item = &'n str>) -> Opti
         (Some(only), None) => Some(only),
         _ => None,
     };
+    // The name goes into a constraint, in which commas separate host names.
     nodes.get(&engine).or(unambiguous).filter(|name| !name.contains(',')).cloned()
 }
 

@@ -44,6 +44,7 @@ impl RunSecrets {
         Ok(secrets)
     }
 
+    /// Parses the value of one `--secret`, and adds its file and variable.
     fn add(&mut self, option: &str) -> Result<(), Failure> {
         let mut kind = "mount";
         let mut target = None;
@@ -65,6 +66,7 @@ impl RunSecrets {
                 &"version= needs a service of your own: create one, and mount its volume",
             ));
         }
+
         let target = target.unwrap_or(grant.target.as_str());
         let location = if kind == "env" {
             FileTarget::for_variable(target)
@@ -82,6 +84,7 @@ impl RunSecrets {
             "env-file" => self.environment.files.push(location.path.clone()),
             _ => return Err(invalid(&"type must be mount, env or env-file")),
         }
+
         let access = FileAccess { uid: grant.uid, gid: grant.gid, mode: grant.mode.bits().into() };
         self.files.push(WantedFile {
             field: grant.field,
@@ -108,6 +111,7 @@ impl RunSecrets {
             }
         }
         launcher::add_to(session, &mut container, &self.environment).await?;
+
         let wanted = ServiceRecord {
             files: self.files.clone(),
             on_rotate: container["Labels"][OnRotate::LABEL].as_str().map(str::to_owned),
@@ -121,6 +125,7 @@ impl RunSecrets {
             secrets: Vec::new(),
             services: vec![service],
         };
+
         let mut reconciler = Reconciler::for_project(session).await?;
         reconciler.warn_of_loopback(&container, &self.files).await;
         let before = reconciler.reconcile(&request, &SecretValues::new()).await?;
@@ -147,7 +152,7 @@ impl RunSecrets {
     }
 }
 
-/// Such as `postgres-5f3a9c01`.
+/// Returns the name of the container's service in Keyhole, such as `postgres-5f3a9c01`.
 fn service_name(container: &Value, wanted: &ServiceRecord) -> Result<String, Failure> {
     let image = text(&container["Image"]).rsplit('/').next().unwrap_or_default();
     let mut identity = json!(wanted).to_string();

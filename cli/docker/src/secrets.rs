@@ -28,7 +28,7 @@ use crate::record::FileAccess;
 use crate::session::DockerSession;
 use crate::{spec, templates};
 
-/// `rest` is the path after `/secrets`.
+/// Routes a request. `rest` is the path after `/secrets`.
 pub(crate) async fn handle(
     session: &DockerSession,
     rest: &[&str],
@@ -55,6 +55,8 @@ pub(crate) async fn handle(
     }
 }
 
+/// Looks up a secret. A short id prefix matches only with `accepts_short_ids`.
+///
 /// A name such as `db` may be a prefix of another secret's id. A client that asks whether this name
 /// is free would then change that secret.
 async fn find(
@@ -148,8 +150,8 @@ async fn create(session: &DockerSession, body: Body) -> Result<Response, Failure
     Ok(json_response(StatusCode::CREATED, &json!({"ID": created.id})))
 }
 
-/// Changes the labels. A new value rotates the secret; Docker itself would refuse it. So the second
-/// `docker stack deploy` after a change of a secret's file works, and no container restarts.
+/// Changes the labels, and rotates the secret if there is a new value, which Docker itself would
+/// refuse. This lets `docker stack deploy` apply a changed file without restarting containers.
 async fn update(session: &DockerSession, secret: &str, body: Body) -> Result<Response, Failure> {
     let mut spec = read_json(body).await?;
     let labels = parse_labels(&spec)?;
@@ -162,6 +164,7 @@ async fn update(session: &DockerSession, secret: &str, body: Body) -> Result<Res
             old.name
         )));
     }
+
     match (spec::owner(&spec), take_value(&mut spec)?) {
         (owner, Some(value)) if !spec["Templating"].is_null() => {
             if matches!(owner, Owner::Stack(_)) && !super::plan::owns_secret(&owner, &old) {

@@ -91,6 +91,7 @@ pub(crate) async fn create(session: &DockerSession, request: Request) -> Result<
     }
     let name = wanted.name().to_owned();
     name.parse::<ServiceName>().map_err(|error| refused(&error.to_string()))?;
+
     let _guard = session.change_lock.lock().await;
     let mut reconciler = Reconciler::connect(session).await?;
     resolve_secrets(session, &mut reconciler, &mut wanted).await?;
@@ -122,6 +123,7 @@ pub(crate) async fn update(
     if old.secrets.is_empty() && next.secrets.is_empty() {
         return session.forward(sent.for_engine(old.name(), parts)?).await;
     }
+
     let _guard = session.change_lock.lock().await;
     let mut reconciler = Reconciler::connect(session).await?;
     resolve_secrets(session, &mut reconciler, next).await?;
@@ -144,7 +146,7 @@ async fn find_by_name(session: &DockerSession, name: &str) -> Result<Option<Valu
 }
 
 /// Refuses what Keyhole cannot deliver, and gives each secret the id and the name that it has in Keyhole.
-/// So a service whose secrets the Swarm had itself can move to Keyhole.
+/// This lets a service whose secrets the Swarm had itself move to Keyhole.
 async fn resolve_secrets(
     session: &DockerSession,
     reconciler: &mut Reconciler<'_>,
@@ -246,6 +248,7 @@ async fn change_both(
             return unsuccessful;
         }
     };
+
     for service in &mut request.services {
         service.stage = ContainerStage::Replaced;
     }

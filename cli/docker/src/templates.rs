@@ -68,6 +68,7 @@ impl SwarmTemplate {
                 }
             }
         }
+
         if session.dry_run.is_some() {
             let names: Vec<&str> = self
                 .inputs
@@ -77,6 +78,7 @@ impl SwarmTemplate {
             self.check_rendering(session, &mut reconciler, &names).await?;
             return Ok(None);
         }
+
         let request = v1::ApplySecretsRequest {
             template: true,
             labels: self.labels,
@@ -106,6 +108,7 @@ impl SwarmTemplate {
                 return Err(refused(&reason));
             }
         }
+
         let templates = session.templates.lock();
         let value = |input: usize| templates.simulated.get(names[input])?.as_ref();
         let mut template = ParsedTemplate::parse(self.text.as_slice()).map_err(Failure::new)?;

@@ -58,6 +58,7 @@ pub(crate) async fn create(
     let body = replace_body(&mut parts.headers, &container);
     let request = Request::from_parts(parts, body);
     let Some(service) = service else { return session.forward(request).await };
+
     let _guard = session.change_lock.lock().await;
     let mut reconciler = Reconciler::for_project(session).await?;
     reconciler.warn_of_loopback(&container, &service.record.files).await;
@@ -74,6 +75,8 @@ pub(crate) async fn create(
     response
 }
 
+/// Refuses a container to which the override file was not applied.
+///
 /// Docker Compose before 2.18 does not know `!reset`, and would mount the files by itself.
 fn check_override(name: &str, service: &ComposeService, container: &Value) -> Result<(), Failure> {
     let has_bind_mount = items(&container["HostConfig"]["Mounts"]).iter().any(|mount| {
@@ -132,6 +135,7 @@ async fn start_with_values(
     if !has_keyhole_volume {
         return session.forward(request).await;
     }
+
     let wanted = project.and_then(|project| project.model.services.get(name)?.as_ref().ok());
     if let Some(project) = project
         && wanted.is_some_and(|service| service.databases().next().is_some())
@@ -149,6 +153,7 @@ async fn start_with_values(
         session
             .warn(&format!("the containers of {service} start with the stored values: {failure}"));
     }
+
     let response = session.forward(request).await;
     if let Some(project) = project
         && is_one_off(labels)
@@ -172,6 +177,7 @@ async fn refresh(
         Failure::new("Keyhole learns where their files are at the next 'keyhole docker compose up'")
     })?;
     let owner = Owner::Project(text(&labels[PROJECT_LABEL]).to_owned());
+
     let mut secrets = BTreeMap::new();
     let mut values = SecretValues::new();
     for file in &wanted.files {
@@ -200,6 +206,7 @@ async fn refresh(
         secrets.insert(name.clone(), secret);
         values.insert(name.clone(), value);
     }
+
     let services = vec![WantedService { name: service.to_owned(), wanted, before: None, stage }];
     let request = DockerRequest { owner, secrets: secrets.into_values().collect(), services };
     reconciler.reconcile(&request, &values).await?;

@@ -38,6 +38,7 @@ pub(super) fn parse(
     })
 }
 
+/// Checks that the rotator can manage the database service `name`, and returns its SQL dialect.
 fn check_server(config: &Value, name: &str) -> Result<Dialect, &'static str> {
     let server = config["services"].get(name).ok_or("it must name a service of this project")?;
     let is_login = |secret: &Value| secret[KEY]["database"] == name;
@@ -69,7 +70,7 @@ fn check_server(config: &Value, name: &str) -> Result<Dialect, &'static str> {
     hints.find_map(dialect).ok_or("the service has neither POSTGRES_ nor MARIADB_ variables; for other servers, see 'keyhole rotator add'")
 }
 
-/// `hint` is the name of a variable or of an image.
+/// Guesses the dialect from the name of a variable or of an image.
 fn dialect(hint: &str) -> Option<Dialect> {
     match hint.rsplit('/').next()?.split(['_', ':', '@']).next()?.to_ascii_lowercase().as_str() {
         "postgres" => Some(Dialect::Postgres),

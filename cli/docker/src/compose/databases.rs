@@ -44,9 +44,11 @@ impl ProjectModel {
                 }
             }
         }
+
         for database in databases.values() {
             database.check(session).await?;
         }
+
         for (server, database) in databases {
             let labels =
                 [format!("{PROJECT_LABEL}={}", self.name), format!("{SERVICE_LABEL}={server}")];

@@ -76,7 +76,7 @@ impl<'a> Settings<'a> {
     }
 }
 
-/// Docker Compose accepts any key that starts with `x-`.
+/// Finds a likely misspelling of [`KEY`]. Docker Compose accepts any key that starts with `x-`.
 pub(super) fn misspelt_key(parent: &Value) -> Option<&String> {
     parent
         .as_object()?

@@ -178,6 +178,7 @@ impl ComposeService {
                 .map_err(|error| with_context(error.to_string()))?;
             files.push((used.file(&name, &location).map_err(with_context)?, location));
         }
+
         let settings = Settings::from_parent(service, &["env", "env-file", "on-rotate"])?;
         let environment = variables::environment(config, service, &mut files)?;
         let (files, locations): (_, Vec<_>) = files.into_iter().unzip();
@@ -193,6 +194,7 @@ impl ComposeService {
                 .map_err(|error| format!("deploy.update_config.monitor: {error}"))?,
             ..Default::default()
         };
+
         let added = added.iter().filter(|added| {
             !locations.iter().any(|listed| listed.target.conflicts_with(&added.target))
         });
@@ -201,6 +203,7 @@ impl ComposeService {
             &Vec::from_iter(locations.iter().chain(added)),
             &other_mounts(service),
         );
+
         let mut this = Self {
             name_in_keyhole,
             record,
@@ -223,6 +226,8 @@ impl ComposeService {
         })
     }
 
+    /// Defaults to `reads=each-use` for a whole database login whose fields are in variables.
+    ///
     /// A variable makes each rotation restart the containers. Their application never reads the whole login, so
     /// a person's `cat` would count as its last read for ever, and keep that password valid.
     fn ignore_reads_of_whole_logins(&mut self) {
@@ -270,6 +275,8 @@ fn on_rotate(service: &Value, settings: &Settings<'_>) -> Result<Option<String>,
     }
 }
 
+/// Refuses a service whose `volumes_from` would bring secrets that it does not list itself.
+///
 /// Docker would show the secrets of both services, but a container has only one volume at `/run/secrets`.
 fn check_volumes_from(service: &Value, services: &Value) -> Result<(), String> {
     let listed_secrets = items(&service["secrets"]);
@@ -315,6 +322,8 @@ impl SecretUse {
         })
     }
 
+    /// Parses the file mode, if one is given.
+    ///
     /// Newer versions of Docker Compose print a mode as octal text, and older ones as a number: `0440` is 288
     /// there, but the text `"0440"` becomes 440.
     fn mode(&self) -> Result<Option<u32>, String> {

@@ -17,6 +17,8 @@ use crate::session::DockerSession;
 /// How long a project that shows no sign of such grants waits for a manager.
 const MANAGER_TIMEOUT: Duration = Duration::from_secs(5);
 
+/// Returns the targets of the grants that operators have added to the project's services.
+///
 /// Without a manager, this fails if containers could lose their volumes. Services without secrets need no manager.
 pub(super) async fn added_targets(
     session: &DockerSession,

@@ -106,6 +106,7 @@ impl ComposeProject {
         let filters =
             json!({"label": [format!("{PROJECT_LABEL}={}", self.model.name), FILES_LABEL]});
         let containers = session.engine.list("/containers/json", &filters).await?;
+
         let mut stages = BTreeMap::new();
         let mut services = Vec::new();
         let mut values = SecretValues::new();
@@ -127,6 +128,7 @@ impl ComposeProject {
             } else {
                 ContainerStage::Replaced
             };
+
             for (secret, source) in &service.sources {
                 if !values.contains_key(secret)
                     && let Some(value) = values::read(&self.resolver, secret, source).await?
@@ -143,6 +145,7 @@ impl ComposeProject {
             stages.insert((*name).clone(), stage);
             services.push((service, stage));
         }
+
         if !services.is_empty() {
             let trigger = if is_run { UpdateTrigger::OneOff } else { UpdateTrigger::Deploy };
             let request = self.request(&services, &values, trigger)?;
@@ -214,6 +217,7 @@ impl ComposeProject {
                 trigger,
             });
         }
+
         let services = services
             .iter()
             .map(|(service, stage)| WantedService {
@@ -264,6 +268,7 @@ pub(crate) async fn after_down(
             .or_else(|| std::env::var("COMPOSE_PROJECT_NAME").ok()),
     };
     let Some(project) = name else { return Ok(()) };
+
     let volumes = volumes(session, &project).await?;
     let removes_secrets = command_line.has_flag(&["--volumes", "-v"]);
     let has_secrets =
@@ -272,6 +277,7 @@ pub(crate) async fn after_down(
     if !has_secrets && (!removes_secrets || session.manager().await.is_err()) {
         return Ok(());
     }
+
     // The engine keeps a volume that a container still uses, for example after `down SERVICE`.
     let used = remove_volumes(session, &volumes).await?;
     let mut reconciler = Reconciler::for_project(session).await.map_err(|failure| {

@@ -166,6 +166,7 @@ impl ComposeResolver {
         if !has_variables {
             return Ok(None);
         }
+
         let mut project = variable_probe(&names);
         project["services"] = json!({"ask": {"image": "none"}});
         let project = MemoryFile::new(project.to_string().as_bytes())?;
@@ -181,6 +182,7 @@ impl ComposeResolver {
             &project.path(),
             "config",
         ]);
+
         let config = parse(&output(&mut command).await??)?;
         let [files, separator] =
             names.map(|name| probed_value(&config, name).filter(|value| !value.is_empty()));

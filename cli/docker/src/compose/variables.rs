@@ -9,7 +9,8 @@ use crate::http::text;
 use crate::layout::FileTarget;
 use crate::record::WantedFile;
 
-/// The name is not repeated, because `PASSWORD: hunter2` is an easy mistake.
+/// The error for an unlisted secret. It omits the name, because `PASSWORD: hunter2` is an easy
+/// mistake.
 const UNLISTED: &str = "it must name a secret that the service also lists under 'secrets'";
 
 /// The variables of a service. `files` has its listed secrets, and gets those that only variables need.
@@ -30,6 +31,7 @@ pub(super) fn environment(
             .files
             .push(use_for_variable(listed.ok_or(format!("{KEY}.env-file: {UNLISTED}"))?));
     }
+
     let Some(variables) = service[KEY].get("env") else { return Ok(environment) };
     let variables = variables
         .as_object()
@@ -59,6 +61,8 @@ pub(super) fn environment(
     Ok(environment)
 }
 
+/// Returns the path of the file for the variable `name`, and adds it to `files` if necessary.
+///
 /// A variable reads the listed file where it can, so that an operator's pin holds for both.
 fn file_for(
     name: &str,

@@ -19,7 +19,7 @@ use crate::http::text;
 use crate::session::DockerSession;
 use crate::{launcher, program};
 
-/// The first start may load a large dump.
+/// How long the server may take to start. The first start may load a large dump.
 const START_TIMEOUT: Duration = Duration::from_secs(15 * 60);
 const NOTICE_DELAY: Duration = Duration::from_secs(60);
 const POLL_INTERVAL: Duration = Duration::from_millis(250);

@@ -15,6 +15,7 @@ use crate::layout::digest;
 
 /// Link-local addresses collide with no routed network. Clouds have their own services outside this /18.
 const FIRST_SUBNET: Ipv4Addr = Ipv4Addr::new(169, 254, 64, 0);
+/// The number of /30 subnets, of four addresses each, in that /18.
 const SUBNETS: u32 = 4096;
 
 pub(super) struct PrivateNetwork {
@@ -38,6 +39,7 @@ impl PrivateNetwork {
             })?,
             None => create(engine, &name, &bridge).await?,
         };
+        // The first usable address belongs to the host, and the second to the container.
         let address = Ipv4Addr::from_bits(subnet.to_bits() + 2);
         let found = engine.get(&format!("/containers/{container}/json")).await?.unwrap_or_default();
         if found["NetworkSettings"]["Networks"][&name].is_null() {

@@ -120,6 +120,8 @@ async fn rotation(
     Ok(rotations.into_iter().find(|rotation| rotation.name == secret.as_str()).unwrap_or_default())
 }
 
+/// Whether the server accepts the secret's current version.
+///
 /// Queries the server as the rotator will, so that this also fails if the rotator could not log in.
 async fn accepts_current(
     registration: &Registration,

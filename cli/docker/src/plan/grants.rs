@@ -57,6 +57,8 @@ pub(super) fn merge(
             }
         }
     }
+
+    // Keep or drop the grants at other targets, and warn if an operator's grant was displaced.
     for grant in present {
         let is_from_docker = before.iter().any(|file| file.matches(grant));
         let is_free = !wanted.iter().any(|file| conflicts(&file.target, &grant.target));

@@ -59,6 +59,7 @@ pub(super) fn plan(
                 wanted.name
             )));
         }
+
         let candidates = candidates(&request.owner, &wanted.name);
         let owned = find_owned(request, &candidates, facts);
         let free_name = candidates.iter().find(|name| !facts.secrets.contains_key(*name));
@@ -93,6 +94,7 @@ pub(super) fn plan(
                 &wanted.name
             }
         };
+
         if let SecretKind::Template { inputs } = &wanted.kind
             && wanted.trigger != UpdateTrigger::AlreadyApplied
         {
@@ -100,6 +102,7 @@ pub(super) fn plan(
         }
         names.insert(wanted.name.clone(), name.clone());
     }
+
     if !to_apply.is_empty() {
         steps.push(PlanStep::ApplyValues(to_apply));
     }
@@ -109,7 +112,8 @@ pub(super) fn plan(
     Ok(names)
 }
 
-/// `names` maps Docker's names to Keyhole's, so templates are planned after all other secrets.
+/// Returns the step that writes a template. `names` maps Docker's names to Keyhole's, so
+/// templates are planned after all other secrets.
 fn template_step(
     owner: &Owner,
     wanted: &WantedSecret,
@@ -171,7 +175,8 @@ pub(super) fn check_external(name: &str, facts: &ClusterFacts) -> Result<(), Pla
     )))
 }
 
-/// Keyhole 0.2 wrote to a secret of the wanted name, and marked it only if it was new.
+/// Whether this project wrote the secret under Keyhole 0.2. That release wrote to any secret of
+/// the wanted name, and labelled it only if it was new.
 fn was_written_by_0_2(
     request: &DockerRequest,
     secret: &v1::SecretInfo,
@@ -255,6 +260,7 @@ fn plan_update(
         };
         steps.push(PlanStep::LabelSecret(request));
     }
+
     if !matches!(wanted.kind, SecretKind::Value { .. }) {
         return false;
     }
@@ -292,6 +298,8 @@ fn plan_update(
     }
 }
 
+/// Plans the use of a secret that belongs to someone else, or refuses it.
+///
 /// A stack may use an operator's secret with the same value, as under Docker, but never changes it.
 fn plan_sharing(
     owner: &Owner,

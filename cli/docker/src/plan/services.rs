@@ -28,6 +28,7 @@ pub(super) fn plan(
         }
         return Ok(());
     };
+
     let mut spec = found.spec.clone().unwrap_or_default();
     check_owner(&request.owner, &service, &spec)?;
     if service.stage != ContainerStage::Removed {
@@ -40,6 +41,7 @@ pub(super) fn plan(
         // Docker changes something else, for example the number of replicas.
         return Ok(());
     }
+
     let before =
         ServiceRecord::from_service(found).or(service.before.take()).unwrap_or_else(|| {
             ServiceRecord {
@@ -148,6 +150,7 @@ fn check_owner(
     if has_owner_label && !belongs_to_other_stack {
         return Ok(());
     }
+
     let mut actual_owner = describe_owner(&spec.labels);
     if actual_owner.is_none() && spec.labels.contains_key(SWARM_LABEL) {
         actual_owner = Some("a Swarm".to_owned());
@@ -188,6 +191,7 @@ fn create(
             )));
         }
     }
+
     let labels = owner_labels(owner, &service.name).into_iter().collect();
     let mut spec = v1::SpecInfo { labels, ..v1::SpecInfo::default() };
     merge(&service, &ServiceRecord::default(), &mut spec, facts);
@@ -245,10 +249,12 @@ fn merge(
         grants.extend(dropped);
     }
     spec.grants = grants;
+
     merge_constraints(&mut spec.constraints, &before.constraints, &record.constraints);
     let mut on_rotate = spec.labels.get(OnRotate::LABEL).cloned();
     merge_setting(&mut on_rotate, before.on_rotate.clone(), record.on_rotate.clone());
     set_label(spec, OnRotate::LABEL, on_rotate);
+
     // Below this level, these settings are Docker's alone. The first change after the upgrade
     // applies them.
     if facts.level < UPDATE_CONFIG_LEVEL {
@@ -259,6 +265,7 @@ fn merge(
     merge_setting(&mut update.parallelism, before.parallelism, record.parallelism);
     merge_setting(&mut update.monitor_millis, before.monitor_millis, record.monitor_millis);
     spec.update = update_config_record(update);
+
     set_label(spec, RECORD_LABEL, record.label());
     warnings
 }
@@ -325,6 +332,7 @@ fn retire(
             )));
         }
     }
+
     set_label(&mut spec, RECORD_LABEL, record.label());
     let can_retain = false;
     steps.extend(update(found, &spec, can_retain));
@@ -391,6 +399,7 @@ pub(crate) fn release_secret(service: &v1::ServiceInfo, secret: &str) -> Vec<Pla
     record.files.retain(|file| {
         file.secret != secret || record.saved.iter().any(|saved| file.matches(&saved.grant()))
     });
+
     if !has_operator_settings(&record, &spec) {
         steps.push(PlanStep::RemoveService { id: service.id.clone() });
         return steps;

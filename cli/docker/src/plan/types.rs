@@ -135,7 +135,7 @@ impl ClusterFacts {
     }
 }
 
-/// One step of a plan. `docker_name` is Docker's name of the secret whose value the step needs.
+/// One step of a plan. `docker_name` identifies the secret whose value the step needs.
 #[derive(Debug, Clone, PartialEq)]
 pub(crate) enum PlanStep {
     Warn(String),
