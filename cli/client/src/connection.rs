@@ -1,7 +1,7 @@
 //! Connects to the manager (`--host`) and to the node (`--node-socket`).
 //!
-//! A connection is made immediately, not with the first request. So an error can name the address
-//! and say what to do.
+//! A connection is made immediately, not with the first request, so that an error can name the
+//! address and say what to do.
 
 use std::error::Error;
 use std::fmt;
@@ -101,6 +101,7 @@ pub(crate) async fn manager_over_tls(
             joined = attempts.join_next() => match joined {
                 Some(Ok(Ok(connection))) => return Ok(connection),
                 Some(Ok(Err(error))) => errors.push(error),
+                // The attempt panicked, but another one may succeed.
                 Some(Err(_)) => {}
                 None => return Err(errors),
             },
@@ -112,7 +113,7 @@ pub(crate) async fn manager_over_tls(
 /// Connects and probes the manager with a read-only call that every operator may make. A manager
 /// refuses the call if it is partitioned from the others, was demoted or is still joining.
 ///
-/// The real request must not be sent twice. So it is sent only to a manager that can answer.
+/// The real request must not be sent twice, so it goes only to a manager that can answer.
 async fn connect_and_probe(
     address: String,
     live: LiveTls,

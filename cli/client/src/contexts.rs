@@ -2,7 +2,7 @@
 //! file has the name of the current context.
 //!
 //! Invariant: a context's name is a plain file name, and the context `default` has no directory. New
-//! addresses of managers are written to a separate file. So they do not change the file with the
+//! addresses of managers are written to a separate file, so they do not change the file with the
 //! private key.
 
 use std::collections::BTreeSet;

@@ -91,6 +91,7 @@ impl ManagerClient {
         if self.seal_recipient().await?.level >= level {
             return Ok(());
         }
+        // Release 0.(N+1) introduced level N.
         Err(Failure::new(format!(
             "{feature} needs cluster level {level}: upgrade all managers to 0.{}, then run 'keyhole cluster update --level {level}'",
             level + 1
@@ -132,7 +133,7 @@ pub async fn renew_certificate(context: &Context) -> Result<(Context, u64), Fail
     Ok((context, renewed.operator.unwrap_or_default().expires_at))
 }
 
-/// The advice depends on what this machine has instead of a manager.
+/// Returns the error for a machine without a manager. Its advice depends on whether it has a node.
 fn no_manager_here(global: &GlobalOptions) -> Failure {
     let remote = "a context ('keyhole context create --help'), --host or KEYHOLE_HOST";
     let reason = if global.node_socket.exists() || Path::new("/var/lib/keyhole/node").exists() {

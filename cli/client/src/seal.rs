@@ -50,6 +50,7 @@ impl fmt::Display for SealPurpose {
 pub struct SealRecipient {
     key: EdgePublicKey,
     info: SealInfo,
+    /// Whether the manager can open several values that share one key agreement.
     sequences: bool,
     /// Whether the manager records the origin of each value.
     pub knows_origins: bool,
@@ -78,8 +79,8 @@ impl SealRecipient {
         })
     }
 
-    /// Seals a value for one kind of request. `name` is the typed name of the secret, or says what
-    /// the value is.
+    /// Seals a value for one kind of request. `name` is the secret's name or id as the request
+    /// gives it. For a value that is not a secret, it is a description such as `passphrase`.
     pub fn seal(
         &self,
         purpose: SealPurpose,
@@ -89,7 +90,8 @@ impl SealRecipient {
         self.sequence(purpose).seal(name, value)
     }
 
-    /// Seals the values of one request, which has them in this order.
+    /// Starts a sequence for the values of one request. The request must list them in the order
+    /// in which they were sealed.
     pub(crate) fn sequence(&self, purpose: SealPurpose) -> SealSequence<'_> {
         SealSequence { recipient: self, purpose, sealer: None }
     }
@@ -126,6 +128,8 @@ impl SealSequence<'_> {
     fn seal_next(&mut self, name: &str, value: &SecretBytes) -> Result<v1::SealedInput, SealError> {
         let aad = Aad::new().text(self.purpose.label()).text(name);
         let SealRecipient { key, info, sequences, .. } = self.recipient;
+        // `enc` is HPKE's encapsulated key. An empty one tells the manager to continue with the
+        // context of the previous value.
         let (mut sealer, enc) = match self.sealer.take() {
             Some(sealer) if *sequences => (sealer, Vec::new()),
             _ => StreamSealer::new(key, info)?,

@@ -69,6 +69,7 @@ impl AppliedSecret {
             SecretChange::Kept | SecretChange::Unchanged => "unchanged",
         };
         let mut lines = format!("{name}: {change}\n");
+        // A *result* is a secret that a template renders from this one.
         for result in &self.secret.results {
             lines += &format!("{}: would change\n", result.name);
         }

@@ -112,8 +112,8 @@ impl Console {
         }
     }
 
-    /// Writes a question to standard error, without a newline. So the answer is typed on the same
-    /// line.
+    /// Writes a question to standard error without a newline, so that the answer is typed on the
+    /// same line.
     pub fn prompt(&mut self, text: &str) {
         let _ = self.err.write_all(text.as_bytes());
         let _ = self.err.flush();

@@ -188,7 +188,7 @@ impl fmt::Display for Failure {
 }
 
 impl Failure {
-    /// The failure of a request that only waits. The change itself was already made. So the message
+    /// The failure of a request that only waits. The change itself was already made, so the message
     /// must not make the operator repeat the change.
     pub fn while_waiting(done: &str, status_command: &str, status: &Status) -> Self {
         let message = format!(
@@ -269,7 +269,7 @@ fn root_cause<'a>(mut error: &'a (dyn Error + 'static)) -> &'a (dyn Error + 'sta
     error
 }
 
-/// This conversion is used only for errors while writing to the standard streams. So the message
+/// This conversion is used only for errors while writing to the standard streams, so the message
 /// can say that the answer could not be written.
 impl From<io::Error> for Failure {
     fn from(error: io::Error) -> Self {

@@ -4,7 +4,7 @@
 //! text again, even after Ctrl-C.
 //!
 //! For a secret, this module turns off canonical mode, whose line buffer holds only 4,095 bytes and
-//! drops the rest. So it has to handle line-editing keys such as Backspace itself.
+//! drops the rest. It therefore handles line-editing keys such as Backspace itself.
 
 use std::io;
 
@@ -71,6 +71,7 @@ pub fn read_hidden(
     let stdin = io::stdin();
     let original = tcgetattr(&stdin).map_err(|e| terminal_error(&e))?;
     let mut answer = Answer::new(limit).map_err(|e| terminal_error(&e))?;
+
     let mut raw = original.clone();
     // Turn off ISIG too, so that keys such as Ctrl-C send no signal. A signal would kill this
     // process before it can restore the terminal.
@@ -78,6 +79,7 @@ pub fn read_hidden(
     raw.special_codes[SpecialCodeIndex::VMIN] = 1;
     raw.special_codes[SpecialCodeIndex::VTIME] = 0;
     tcsetattr(&stdin, OptionalActions::Drain, &raw).map_err(|e| terminal_error(&e))?;
+
     // Print the question only now, so that even a very fast answer is hidden.
     console.prompt(question);
     let outcome = answer.read(&stdin, |byte| key(&original, until, byte));
@@ -88,6 +90,7 @@ pub fn read_hidden(
     }
     tcsetattr(&stdin, OptionalActions::Now, &original).map_err(|e| terminal_error(&e))?;
     console.prompt("\n");
+
     match outcome.map_err(|e| terminal_error(&e))? {
         PromptOutcome::Complete => Ok(answer.into_bytes()),
         PromptOutcome::TooLong => Err(Failure::new(format!(

@@ -85,7 +85,8 @@ impl ValueOptions {
         self.reject_empty(name, value)
     }
 
-    /// An empty value usually comes from a pipe whose first command has failed.
+    /// Refuses an empty value without `--allow-empty`. It usually comes from a pipe whose first
+    /// command has failed.
     fn reject_empty(self, name: &str, value: SecretBytes) -> Result<SecretBytes, Failure> {
         if value.is_empty() && !self.allow_empty {
             return Err(Failure::new(format!("secret {name}: {}", empty_value())).about(name));

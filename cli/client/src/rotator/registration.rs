@@ -164,6 +164,7 @@ async fn extend_operator(
         }
         _ => {}
     }
+
     let free_name = old
         .iter()
         .map(|old| old.operator.clone())
@@ -177,6 +178,7 @@ async fn extend_operator(
             path.display()
         )));
     };
+
     let mut secrets = old.as_ref().map(|old| old.secrets.clone()).unwrap_or_default();
     if !secrets.contains(&secret) {
         secrets.push(secret);
@@ -197,6 +199,7 @@ async fn extend_operator(
         pods: None,
     };
     let issued = manager.api.create_operator(request).await.map_err(about(&name))?;
+
     let mut bundle = CredentialBundle::new(issued.get_ref(), &key);
     if let Some(old) = &old {
         bundle.inherit_settings(old);

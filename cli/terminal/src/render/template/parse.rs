@@ -29,6 +29,7 @@ enum Piece {
     Action(String),
 }
 
+/// Splits a template into text and actions. `{{-` and `-}}` trim the adjacent text.
 fn pieces(format: &str) -> Result<Vec<Piece>, TemplateError> {
     let mut found = Vec::new();
     let mut rest = format;
@@ -45,6 +46,7 @@ fn pieces(format: &str) -> Result<Vec<Piece>, TemplateError> {
             text = text.trim_end();
         }
         found.push(Piece::Text(text.to_owned()));
+
         let end = action_end(after)?;
         let start = if trims_before { "-".len() } else { 0 };
         let mut action = &after[start..end];
