@@ -96,7 +96,7 @@ static DIR: LazyLock<TempDir> =
 static CGROUPS: LazyLock<CgroupRoot> = LazyLock::new(|| CgroupRoot::find().expect("cgroup v2"));
 
 /// Reads the input as the node's files `identity` and `tasks.json`. A manager saves its own
-/// certificate in the same format as `identity`. So the manager's parser is tried too.
+/// certificate in the same format as `identity`, so the manager's parser is tried too.
 pub(crate) fn identity(bytes: &[u8]) {
     let store = IdentityStore::open(DIR.path()).expect("the folder is ours");
     fs::write(store.path(), bytes).expect("the folder is ours");

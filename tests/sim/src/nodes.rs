@@ -111,6 +111,7 @@ async fn stream_assignments(
     }
 }
 
+/// Waits for a change that may affect `node`. Fails once the manager has stopped.
 async fn wait_for_change(
     changes: &mut tokio::sync::broadcast::Receiver<keyhole_manager::raft::StateChange>,
     node: NodeId,

@@ -13,12 +13,12 @@ const ROUNDS: u64 = 2;
 /// In simulated milliseconds.
 const ROUND_DURATION_MS: u64 = 5_000;
 /// How long the cluster may take to elect a leader that reaches all members, in simulated
-/// milliseconds. After this time, its health counts.
+/// milliseconds. If it is unhealthy after this time, it counts as having reported a problem.
 const SETTLE_TIME_MS: u64 = 5_000;
 
 impl Simulation<'_> {
-    /// Old disks may lose acknowledged writes. But managers must not have different states without
-    /// a report.
+    /// Runs rounds of operator mistakes. Old disks may lose acknowledged writes, but managers must
+    /// not have different states without a report.
     pub(super) fn run_operator_mistakes(&mut self) -> Result<(), String> {
         self.world.lock().lossy = true;
         let mut faults = Faults::with_mistakes(self.world.clone(), self.now_ms + TICK_MS);
@@ -106,7 +106,8 @@ impl Simulation<'_> {
         running.all(|other| other.is_some_and(|other| same_state::is_same(first, other)))
     }
 
-    /// Kills the hosts of managers that have stopped themselves, and compares the others.
+    /// Replaces the usual checks after a step, which assume that no write is lost. Kills the hosts
+    /// of managers that have stopped themselves, and compares the states of the others.
     pub(super) fn check_lossy_step(&mut self) -> Result<(), String> {
         let stopped = std::mem::take(&mut self.world.lock().stopped);
         for member in stopped {
@@ -116,6 +117,7 @@ impl Simulation<'_> {
             world.counts.mistakes.stopped += 1;
             world.trace.record((self.now_ms, "stopped", member));
         }
+
         let world = &mut *self.world.lock();
         let indexes = world
             .running

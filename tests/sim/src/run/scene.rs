@@ -126,6 +126,7 @@ impl Simulation<'_> {
         self.replace_stalled_leader(Direction::ToLeader, BLOCKED)
     }
 
+    /// Limits the leader's links in one direction, and checks that another manager takes over.
     fn replace_stalled_leader(
         &mut self,
         direction: Direction,
@@ -153,7 +154,8 @@ impl Simulation<'_> {
         })
     }
 
-    /// Each manager may resign once, in case another one makes more progress.
+    /// Drops large packets on all links. Each manager may resign once, in case another one makes
+    /// more progress.
     pub(super) fn run_cluster_packet_loss(&mut self) -> Result<(), String> {
         let links = (1..=FOUNDERS)
             .flat_map(|from| (1..=FOUNDERS).map(move |to| ((from, to), SMALL_PACKET)));
@@ -161,6 +163,7 @@ impl Simulation<'_> {
         self.run_with_max_new_leaders(FOUNDERS, INCURABLE_DURATION_MS)
     }
 
+    /// Slows the leader's disk and all links, which must not cause an election.
     pub(super) fn run_slow_cluster(&mut self) -> Result<(), String> {
         let (leader, _) = self.leader()?;
         self.world.lock().slow.insert(leader, true);
@@ -168,6 +171,7 @@ impl Simulation<'_> {
         self.run_with_max_new_leaders(0, SLOW_DURATION_MS)
     }
 
+    /// Runs for `duration_ms`, and fails if more than `limit` leaders are elected meanwhile.
     fn run_with_max_new_leaders(&mut self, limit: u64, duration_ms: u64) -> Result<(), String> {
         let before = self.world.lock().checker.terms_with_leader();
         self.run_for(duration_ms)?;

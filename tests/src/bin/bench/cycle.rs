@@ -20,7 +20,7 @@ pub(crate) struct CycleSpec {
     /// The CPU to run on. `None` lets the kernel choose.
     pub(crate) cpu: Option<usize>,
     pub(crate) windows: u32,
-    /// How often to read each file in each window.
+    /// How many times to read each file in each window.
     pub(crate) cycles: u32,
 }
 

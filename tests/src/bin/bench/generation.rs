@@ -1,5 +1,6 @@
-//! The end of part d: what a new generation of the store costs with 100,000 secrets, and a restart
-//! just before the next one.
+//! Measures, with 100,000 secrets, what it costs to start a new *generation* of the store (a new
+//! snapshot and log), and how long a restart takes when the log is longest. These are the last
+//! figures of benchmark `d`.
 //!
 //! Invariant: only the operators' API drives the manager, so that older releases can be measured, too.
 
@@ -74,7 +75,8 @@ async fn longest_wait(operator: &Operator, is_over: impl Fn() -> bool) -> f64 {
     longest
 }
 
-/// A secret keeps only its last versions, so the state hardly grows.
+/// Grows the log by rotating secrets. A secret keeps only its last versions, so the state hardly
+/// grows.
 async fn fill_log(operators: Vec<Operator>) {
     let mut callers = JoinSet::new();
     for (number, operator) in operators.into_iter().enumerate() {
