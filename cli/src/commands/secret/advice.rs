@@ -27,6 +27,7 @@ pub(in crate::commands) fn lines(secret: &v1::SecretDelivery) -> Vec<String> {
             "Keyhole restarts the tasks of {service}, except jobs; before you restart one by hand, see 'keyhole status'."
         )];
     }
+
     let holds = |kind| outdated(task).any(|holder| hold_kind_from_proto(holder) == kind);
     let needs_restart =
         task.is_revoked || holds(HoldKind::InitContainer) || holds(HoldKind::Variable);
@@ -43,6 +44,7 @@ pub(in crate::commands) fn lines(secret: &v1::SecretDelivery) -> Vec<String> {
     if needs_restart {
         return lines;
     }
+
     if task.on_rotate.is_empty() {
         lines.push(match reads.unit.as_str() {
             "" => "  always:  let Keyhole notify it; see --on-rotate in 'keyhole service update --help'".to_owned(),

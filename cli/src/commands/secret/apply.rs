@@ -60,6 +60,7 @@ impl SecretApplyArgs {
         }
         let labels = labels::to_map(&self.label)?;
         let expires_at = self.expiry.expires_at(console)?;
+
         if self.value.generate {
             let request = v1::CreateSecretRequest {
                 name: self.what[0].clone(),
@@ -71,10 +72,12 @@ impl SecretApplyArgs {
                 generate_if_missing(&mut ManagerClient::connect(global).await?, request).await?;
             return console.line(&applied.to_string());
         }
+
         let options = if self.template { self.value.for_templates() } else { self.value };
         self.canary.warn_if_only_replica(global, &items, console).await?;
         let names: Vec<String> = items.iter().map(|item| item.name.clone()).collect();
         let values = values::read(items, options, console)?;
+
         let mut manager = ManagerClient::connect(global).await?;
         if self.dry_run {
             // A manager before 0.3 would commit the change.
@@ -91,6 +94,7 @@ impl SecretApplyArgs {
             ..Default::default()
         };
         let applied = apply(&mut manager, values, request).await?;
+
         if self.dry_run {
             for (name, planned) in names.iter().zip(&applied) {
                 console.print(&planned.preview(name))?;
@@ -98,6 +102,17 @@ impl SecretApplyArgs {
             }
             return Ok(());
         }
+        self.report_and_wait(applied, global, manager, console).await
+    }
+
+    /// Prints what was applied, then runs the canaries or waits for the delivery.
+    async fn report_and_wait(
+        &self,
+        applied: Vec<AppliedSecret>,
+        global: &GlobalOptions,
+        mut manager: ManagerClient,
+        console: &mut Console,
+    ) -> Result<(), Failure> {
         let (canaries, applied): (Vec<_>, Vec<_>) = applied.into_iter().partition(|outcome| {
             self.canary.is_enabled() && outcome.change == SecretChange::Rotated
         });

@@ -136,6 +136,7 @@ impl CanaryOptions {
             console.note(&format!("To decide, run {}.", decision_commands(first, current)));
             return Ok(());
         }
+
         let decision = tokio::select! {
             decision = self.judge(&mut run, console) => decision?,
             Ok(()) = tokio::signal::ctrl_c() => Decision::Abort("the trial was interrupted".to_owned()),
@@ -148,6 +149,7 @@ impl CanaryOptions {
                 _ => format!("{reason}; the current versions stay"),
             }));
         }
+
         console.print(&result_lines(secrets))?;
         let changed: Vec<_> = secrets
             .iter()

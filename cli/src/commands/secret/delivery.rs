@@ -52,6 +52,8 @@ impl FromStr for WaitFor {
 }
 
 const PROGRESS_INTERVAL: Duration = Duration::from_millis(500);
+/// The most nodes that a progress line names.
+const MAX_LISTED_NODES: usize = 5;
 /// The longest wait is 100 years. The sum of a larger limit and the current time could overflow.
 const MAX_WAIT_TIMEOUT: Duration = Duration::from_secs(3_600 * 24 * 36_500);
 
@@ -91,11 +93,22 @@ impl WaitOptions {
         console: &mut Console,
         changed: &[v1::SecretChanged],
     ) -> Result<(), Failure> {
-        self.run_for_secrets(manager, console, changed, false).await
+        let is_resumed = false;
+        self.run_for_secrets(manager, console, changed, is_resumed).await
     }
 
-    /// Like [`Self::run`]. If `is_resumed`, the awaited change may also be a revocation.
-    pub(super) async fn run_for_secrets(
+    /// Like [`Self::run`], for a change that an earlier command made. It may also be a revocation.
+    pub(super) async fn resume(
+        &self,
+        manager: &mut ManagerClient,
+        console: &mut Console,
+        changed: &[v1::SecretChanged],
+    ) -> Result<(), Failure> {
+        let is_resumed = true;
+        self.run_for_secrets(manager, console, changed, is_resumed).await
+    }
+
+    async fn run_for_secrets(
         &self,
         manager: &mut ManagerClient,
         console: &mut Console,
@@ -141,6 +154,7 @@ impl WaitOptions {
         if !self.is_enabled() {
             return Ok(());
         }
+
         let mut stream =
             manager.api.watch_delivery(request).await.map_err(wait_failure)?.into_inner();
         let timeout = self.wait_timeout.unwrap_or(MAX_WAIT_TIMEOUT).min(MAX_WAIT_TIMEOUT);
@@ -148,9 +162,9 @@ impl WaitOptions {
         let deadline = started + timeout;
         let mut last = v1::DeliveryProgress::default();
         let outcome = loop {
-            match timeout_at(deadline.min(Instant::now() + PROGRESS_INTERVAL), stream.message())
-                .await
-            {
+            let wake_at = deadline.min(Instant::now() + PROGRESS_INTERVAL);
+            match timeout_at(wake_at, stream.message()).await {
+                // Nothing is new, so only the progress line is refreshed.
                 Err(_) if Instant::now() < deadline => {}
                 // Only nodes without a connection are left.
                 Err(_) if last.waiting.is_empty() && !last.unreachable.is_empty() => break Ok(()),
@@ -163,18 +177,8 @@ impl WaitOptions {
         };
         console.progress("");
         outcome?;
-        if !last.unreachable.is_empty() {
-            return Err(Failure::new(format!(
-                "the change is made, but not delivered to {}: no connection; they get it when they connect again",
-                last.unreachable.join(", ")
-            )));
-        }
-        if !last.waiting.is_empty() {
-            return Err(Failure::new(format!(
-                "the manager stopped reporting before {} had the change; check with 'keyhole secret status'",
-                last.waiting.join(", ")
-            )));
-        }
+
+        require_delivered(&last)?;
         if self.wait == Some(WaitFor::Delivery) && !self.is_quiet {
             console.note(&match last.nodes {
                 0 => "no known task is affected".to_owned(),
@@ -186,16 +190,39 @@ impl WaitOptions {
     }
 }
 
+/// Returns an error if the last report names a node that does not have the change.
+fn require_delivered(last: &v1::DeliveryProgress) -> Result<(), Failure> {
+    if !last.unreachable.is_empty() {
+        return Err(Failure::new(format!(
+            "the change is made, but not delivered to {}: no connection; they get it when they connect again",
+            last.unreachable.join(", ")
+        )));
+    }
+    if !last.waiting.is_empty() {
+        return Err(Failure::new(format!(
+            "the manager stopped reporting before {} had the change; check with 'keyhole secret status'",
+            last.waiting.join(", ")
+        )));
+    }
+    Ok(())
+}
+
 fn wait_failure(status: tonic::Status) -> Failure {
     Failure::while_waiting("the change is made", "secret status", &status)
 }
+
 fn progress_line(progress: &v1::DeliveryProgress) -> String {
     let v1::DeliveryProgress { nodes, delivered, waiting, .. } = progress;
     match waiting.as_slice() {
         [] => format!("delivered to {delivered} of {nodes} nodes"),
         waiting => {
-            let shown = waiting.iter().take(5).map(String::as_str).collect::<Vec<_>>().join(", ");
-            let more = if waiting.len() > 5 { ", ..." } else { "" };
+            let shown = waiting
+                .iter()
+                .take(MAX_LISTED_NODES)
+                .map(String::as_str)
+                .collect::<Vec<_>>()
+                .join(", ");
+            let more = if waiting.len() > MAX_LISTED_NODES { ", ..." } else { "" };
             format!("delivered to {delivered} of {nodes} nodes; waiting for {shown}{more}")
         }
     }

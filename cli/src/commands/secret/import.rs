@@ -70,6 +70,7 @@ impl SecretImportArgs {
             dry_run: self.dry_run,
             ..Default::default()
         };
+
         let mut walk = StoreWalk::default();
         let sources = SourcePaths::default().interactive();
         let read = match &self.env_file {
@@ -85,6 +86,7 @@ impl SecretImportArgs {
             }
             read => read?,
         };
+
         let mut manager = ManagerClient::connect(global).await?;
         // An older manager would commit the dry run.
         if !manager.seal_recipient().await?.knows_origins {
@@ -93,17 +95,9 @@ impl SecretImportArgs {
             ));
         }
         items.retain(|item| !item.secrets.is_empty());
-        let mut accepted = Vec::new();
-        for item in items {
-            match self.check_item(&mut manager, &item, &request).await {
-                Ok(()) => accepted.push(item),
-                Err(failure) if is_item_failure(&failure) => {
-                    walk.problems.push(failure.to_string())
-                }
-                Err(failure) => return Err(failure),
-            }
-        }
+        let accepted = self.check_items(&mut manager, items, &request, &mut walk).await?;
         write_batches(&mut manager, &accepted, &request, &mut walk, console).await?;
+
         walk.warnings.iter().for_each(|text| console.warn(text));
         walk.problems.iter().for_each(|text| console.report(&Failure::new(text), 1));
         if !walk.problems.is_empty() {
@@ -114,6 +108,27 @@ impl SecretImportArgs {
             return Err(Failure::new("nothing was imported, because no value was found"));
         }
         Ok(())
+    }
+
+    /// Returns the items that can be imported. The problems of the others go to `walk`.
+    async fn check_items(
+        &self,
+        manager: &mut ManagerClient,
+        items: Vec<NamedItem>,
+        request: &v1::ApplySecretsRequest,
+        walk: &mut StoreWalk,
+    ) -> Result<Vec<NamedItem>, Failure> {
+        let mut accepted = Vec::new();
+        for item in items {
+            match self.check_item(manager, &item, request).await {
+                Ok(()) => accepted.push(item),
+                Err(failure) if is_item_failure(&failure) => {
+                    walk.problems.push(failure.to_string())
+                }
+                Err(failure) => return Err(failure),
+            }
+        }
+        Ok(accepted)
     }
 
     /// Dry-runs a single item, so that a bad one does not block the others.
@@ -151,6 +166,7 @@ impl SecretImportArgs {
         let dialect = if self.literal { EnvDialect::Literal } else { EnvDialect::Common };
         let variables = env_file::parse(&bytes, dialect)
             .map_err(|error| Failure::new(format!("{file}, {error}")))?;
+
         let mut values = Vec::new();
         for env_file::EnvVariable { line, name, value, caveat: doubt } in variables {
             if let Some(what) = doubt {
@@ -171,6 +187,7 @@ impl SecretImportArgs {
                 values.push((name, value));
             }
         }
+
         if let Some(name) = &self.whole
             && !values.is_empty()
         {
@@ -225,6 +242,7 @@ fn read_env_file(path: &Path) -> Result<Zeroizing<Vec<u8>>, Failure> {
     }
     Ok(bytes)
 }
+
 fn json_object(variables: &[(String, FieldValue)]) -> Result<FieldValue, Failure> {
     let mut object = BTreeMap::new();
     for (name, value) in variables {

@@ -73,12 +73,14 @@ pub(super) async fn run(
             }
         };
         last_response = Instant::now();
+
         let mut result = PollResult::new(changed, statuses, &list.rollouts)?;
         let is_clear = result.users.is_empty() && result.unproven.is_empty();
         clear_since = is_clear.then(|| clear_since.unwrap_or(polled_at));
         if clear_since.is_some_and(|since| polled_at - since < Duration::from_nanos(list.age)) {
             result.pending.push("a node has yet to report the health of its tasks".to_owned());
         }
+
         let limit = match timeout {
             None if is_clear && result.pending.is_empty() => Some(survival::SUCCESSOR_TIMEOUT),
             timeout => timeout,

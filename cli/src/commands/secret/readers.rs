@@ -15,9 +15,11 @@ pub(super) fn outdated(task: &v1::TaskDelivery) -> impl Iterator<Item = &v1::Hol
 
 /// Whether a process of the task may use another version than its files show.
 pub(super) fn is_outdated(task: &v1::TaskDelivery) -> Verdict {
+    // Managers before 0.3 give no verdict.
+    if outdated(task).next().is_some() {
+        return Verdict::Yes;
+    }
     match task.outdated() {
-        // Managers before 0.3 give no verdict.
-        _ if outdated(task).next().is_some() => Verdict::Yes,
         v1::Verdict::Yes => Verdict::Yes,
         v1::Verdict::No if task.connected => Verdict::No,
         v1::Verdict::No | v1::Verdict::NotKnown => Verdict::Unknown,
@@ -98,8 +100,10 @@ fn hold_suffix(holder: &v1::Holder) -> &'static str {
 }
 
 fn process_name(holder: &v1::Holder) -> String {
+    if hold_kind_from_proto(holder) == HoldKind::InitContainer {
+        return "the pod".to_owned();
+    }
     match (holder.program.as_str(), holder.pid) {
-        _ if hold_kind_from_proto(holder) == HoldKind::InitContainer => "the pod".to_owned(),
         (_, 0) => "a process that is not known".to_owned(),
         ("", pid) => format!("pid {pid}"),
         (program, pid) => format!("{program}, pid {pid}"),
@@ -145,8 +149,10 @@ pub(super) fn by_task(secret: &v1::SecretDelivery) -> Vec<Vec<&v1::TaskDelivery>
 /// Where a task runs, such as `web on db1 (nginx.service)`.
 pub(super) fn task_location(task: &v1::TaskDelivery) -> String {
     let v1::TaskDelivery { service, hostname, pod, .. } = task;
+    if !pod.is_empty() {
+        return format!("{service} in pod {pod} on {hostname}");
+    }
     match workload(task) {
-        _ if !pod.is_empty() => format!("{service} in pod {pod} on {hostname}"),
         Some(workload) => format!("{service} on {hostname} ({workload})"),
         None => format!("{service} on {hostname}"),
     }
@@ -191,11 +197,15 @@ fn describe_old_processes(files: &[&v1::TaskDelivery]) -> Option<String> {
 
 /// Why a file without outdated processes still blocks the wait.
 fn blocking_reason(file: &v1::TaskDelivery, current: u64) -> Option<String> {
-    let reason = match (file.version, is_outdated(file)) {
-        _ if !file.connected && file.task.is_empty() => {
+    if !file.connected {
+        let reason = if file.task.is_empty() {
             format!("which is not connected: {}", unknown_reason(file))
-        }
-        _ if !file.connected => "which is not connected".to_owned(),
+        } else {
+            "which is not connected".to_owned()
+        };
+        return Some(format!("{}, {reason}", task_location(file)));
+    }
+    let reason = match (file.version, is_outdated(file)) {
         (0, _) if file.entitled != 0 => "which has no files yet".to_owned(),
         (version @ 1.., _) if version != current && version == file.entitled => {
             format!("whose files stay at version {version}, as with a pin")
@@ -297,6 +307,7 @@ pub(in crate::commands) fn summary(secret: &v1::SecretDelivery) -> String {
     let out_of_total = |some: usize| {
         format!("{some} of {} task{}", tasks.len(), if tasks.len() == 1 { "" } else { "s" })
     };
+
     let undelivered = tasks
         .iter()
         .filter(|files| files.iter().any(|file| file.version != file.entitled || !file.connected))
@@ -306,6 +317,7 @@ pub(in crate::commands) fn summary(secret: &v1::SecretDelivery) -> String {
         0 => format!("version {current} is on every node with a known task"),
         late => format!("{} may not have version {current} yet", out_of_total(late)),
     };
+
     let count_of =
         |verdict| tasks.iter().filter(|files| task_uses_old(secret, files) == verdict).count();
     let is_complete = nodes.is_empty() && idle_holders(secret).is_empty();
@@ -318,6 +330,7 @@ pub(in crate::commands) fn summary(secret: &v1::SecretDelivery) -> String {
         (1, _) => format!("{} still uses an old one", out_of_total(1)),
         (old, _) => format!("{} still use an old one", out_of_total(old)),
     };
+
     let mut line = match (tasks.len(), hidden(secret)) {
         (0, None) if is_complete => format!("{name}: version {current}; no task has it"),
         (0, None) => format!("{name}: version {current}; no task is known to run"),
@@ -332,6 +345,7 @@ pub(in crate::commands) fn summary(secret: &v1::SecretDelivery) -> String {
         1 => line += "; 1 node may still have an old one",
         nodes => line += &format!("; {nodes} nodes may still have an old one"),
     }
+
     let crashes = secret
         .ends
         .iter()

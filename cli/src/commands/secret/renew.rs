@@ -36,15 +36,7 @@ pub(super) async fn run(
     manager: &mut ManagerClient,
     console: &mut Console,
 ) -> Result<(), Failure> {
-    let mut with_canary = Vec::new();
-    for name in &names {
-        // The request itself reports a secret that does not exist.
-        let Ok(status) = manager.api.secret_status(object_request(name)).await else { continue };
-        let status = status.into_inner();
-        if status.trial.is_some() {
-            with_canary.push(status.name);
-        }
-    }
+    let with_canary = secrets_with_canary(manager, &names).await;
     let request = v1::AskRotationRequest { secrets: names, now };
     let requested =
         manager.api.ask_rotation(request).await.map_err(|status| match status.code() {
@@ -60,10 +52,25 @@ pub(super) async fn run(
     for name in with_canary {
         console.warn(&format!("the new credential ends the trial of {name}"));
     }
+
     if wait.is_disabled() {
         return Ok(());
     }
     watch_rotations(requested, now, wait.timeout(), manager, console).await
+}
+
+/// Returns the names of those secrets that have a canary version.
+async fn secrets_with_canary(manager: &mut ManagerClient, names: &[String]) -> Vec<String> {
+    let mut with_canary = Vec::new();
+    for name in names {
+        // The request itself reports a secret that does not exist.
+        let Ok(status) = manager.api.secret_status(object_request(name)).await else { continue };
+        let status = status.into_inner();
+        if status.trial.is_some() {
+            with_canary.push(status.name);
+        }
+    }
+    with_canary
 }
 
 async fn watch_rotations(
@@ -87,11 +94,13 @@ async fn watch_rotations(
             let Some(rotation) = by_secret.get(id) else {
                 return Err(Failure::new(format!("secret {} was removed", watch.name)));
             };
-            if watch.report_progress(rotation, manager, console).await? {
+            let is_finished = watch.report_progress(rotation, manager, console).await?;
+            if is_finished {
                 finished.push(id.clone());
             }
         }
         watches.retain(|id, _| !finished.contains(id));
+
         if let Some(limit) = timeout
             && watches.values().any(|watch| watch.started.elapsed() >= limit)
         {
@@ -170,10 +179,12 @@ impl RotationWatch {
         }
         self.report_revocations(rotation, console)?;
         self.report_problem(rotation, manager, console).await?;
+
         if self.new_version.is_some() && self.old.keys().all(|version| *version == rotation.current)
         {
             return Ok(true);
         }
+
         if self.last_node_poll.elapsed() < NODE_POLL_INTERVAL {
             return Ok(false);
         }
@@ -248,19 +259,16 @@ impl RotationWatch {
         Ok(())
     }
 
-    /// Checks whether further waiting is pointless. Fails if the rotation is blocked, and returns
-    /// true if only a login with the new credential is outstanding.
-    async fn check_stalled(
+    /// Returns an error if a failed rollout keeps the old credential from being revoked.
+    async fn check_rollouts(
         &self,
         rotation: &v1::RotationInfo,
         manager: &mut ManagerClient,
-        console: &mut Console,
-    ) -> Result<bool, Failure> {
+    ) -> Result<(), Failure> {
         let name = &self.name;
         // Before delivery, a failed rollout blocks the rotation only if it keeps the other role busy.
-        if !self.now
-            && (self.new_version.is_some() || self.old.len() > 1 && !rotation.problem.is_empty())
-        {
+        let is_other_role_busy = self.old.len() > 1 && !rotation.problem.is_empty();
+        if !self.now && (self.new_version.is_some() || is_other_role_busy) {
             let secret = v1::SecretChanged { id: rotation.secret.clone(), ..Default::default() };
             let all = rollouts(manager, &[secret]).await?.into_inner().rollouts;
             if let Some(failed) = all.into_iter().find(|rollout| rollout.phase() == Phase::Failed) {
@@ -273,6 +281,20 @@ impl RotationWatch {
                     .with_details(failed.advice));
             }
         }
+        Ok(())
+    }
+
+    /// Checks whether further waiting is pointless. Fails if the rotation is blocked, and returns
+    /// true if only a login with the new credential is outstanding.
+    async fn check_stalled(
+        &self,
+        rotation: &v1::RotationInfo,
+        manager: &mut ManagerClient,
+        console: &mut Console,
+    ) -> Result<bool, Failure> {
+        self.check_rollouts(rotation, manager).await?;
+
+        let name = &self.name;
         let rotator = manager
             .api
             .secret_status(object_request(&rotation.secret))
@@ -287,6 +309,7 @@ impl RotationWatch {
                 "the database of {name} is not running; the rotation follows after 'keyhole docker compose up -d'"
             )));
         }
+
         let unproven =
             rotator.unproven.filter(|unproven| Some(unproven.version) == self.new_version);
         let (Some(unproven), Some(old)) = (unproven, self.old.keys().next_back()) else {

@@ -52,8 +52,9 @@ impl SecretRotateArgs {
         console: &mut Console,
     ) -> Result<(), Failure> {
         value::protect_process()?;
-        let has_source = matches!(self.what.as_slice(), [name] if !name.contains('='));
-        if self.now || has_source && !self.value.generate {
+        let has_no_file = matches!(self.what.as_slice(), [name] if !name.contains('='));
+        let rotates_at_source = self.now || (has_no_file && !self.value.generate);
+        if rotates_at_source {
             if self.canary.is_enabled() {
                 return Err(Failure::usage(
                     "--canary needs a file with the new value; a rotator tests its credentials itself",
@@ -62,10 +63,12 @@ impl SecretRotateArgs {
             let mut manager = ManagerClient::connect(global).await?;
             return renew::run(self.what, self.now, &self.wait, &mut manager, console).await;
         }
+
         let expires_at = self.expiry.expires_at(console)?;
         let items = values::parse_sources(&self.what, self.value)?;
         self.canary.warn_if_only_replica(global, &items, console).await?;
         let values = values::read(items, self.value, console)?;
+
         let mut manager = ManagerClient::connect(global).await?;
         if self.value.generate {
             reject_if_rotator_managed(&mut manager, &self.what[0]).await?;
@@ -80,6 +83,7 @@ impl SecretRotateArgs {
             force: self.force,
             allow_empty: self.value.allow_empty,
         };
+
         let changed = manager.api.rotate_secrets(request).await.map_err(refused)?.into_inner();
         if self.canary.is_enabled() {
             self.expiry.print_warnings(console, &changed.secrets);

@@ -66,12 +66,11 @@ impl SecretStatusArgs {
         let mut delivery = self.fetch(&mut manager).await?;
         let mut outcome = Ok(());
         if self.wait.is_enabled() {
-            outcome = self
-                .wait
-                .run_for_secrets(&mut manager, console, &[last_change(&delivery)?], true)
-                .await;
+            let changed = [last_change(&delivery)?];
+            outcome = self.wait.resume(&mut manager, console, &changed).await;
             delivery = self.fetch(&mut manager).await?;
         }
+
         delivery.tasks.sort_by(|a, b| {
             natural::compare(&a.service, &b.service)
                 .then_with(|| natural::compare(&a.hostname, &b.hostname))
@@ -84,6 +83,7 @@ impl SecretStatusArgs {
             .filter(|task| self.includes(task))
             .map(|task| row(task, full_ids, now))
             .collect();
+
         let is_table = self.list.format.is_none() && !self.list.quiet;
         if is_table {
             print_summary(&delivery, console);
@@ -216,11 +216,15 @@ pub(in crate::commands) enum TaskProgress {
 }
 
 pub(in crate::commands) fn progress(task: &v1::TaskDelivery) -> TaskProgress {
+    if !task.connected {
+        return TaskProgress::Unknown;
+    }
+    let awaits_first_version = task.version == 0 && !task.is_revoked;
+    if task.version != task.entitled || awaits_first_version {
+        return TaskProgress::Waiting;
+    }
     let has_read = task.reads.as_ref().is_some_and(|reads| reads.version == task.version);
     match readers::is_outdated(task) {
-        _ if !task.connected => TaskProgress::Unknown,
-        _ if task.version != task.entitled => TaskProgress::Waiting,
-        _ if task.version == 0 && !task.is_revoked => TaskProgress::Waiting,
         Verdict::Yes => TaskProgress::Outdated,
         Verdict::Unknown => TaskProgress::Unknown,
         Verdict::No if has_read => TaskProgress::Read,

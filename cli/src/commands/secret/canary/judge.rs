@@ -200,7 +200,8 @@ impl Lineage {
             survivors.first().or(self.processes.first()).cloned().unwrap_or_default();
         let uptime = now.saturating_sub(self.first_seen);
         let is_complete = report.is_complete();
-        if canary.end.is_some() || !canary.is_running || (is_complete && survivors.is_empty()) {
+        let have_readers_exited = is_complete && survivors.is_empty();
+        if canary.end.is_some() || !canary.is_running || have_readers_exited {
             let (program, pid) = match &canary.end {
                 Some(exit) => (&exit.program, exit.pid),
                 None => (&program, pid),
@@ -213,6 +214,7 @@ impl Lineage {
         if is_complete {
             self.processes = survivors;
         }
+
         if uptime < soak_time {
             return Assessment::Pending(format!(
                 "{name}: {program}, pid {pid}, has read it; {} left",
