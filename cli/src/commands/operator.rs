@@ -94,6 +94,18 @@ enum Role {
     Backup,
 }
 
+impl Role {
+    fn to_proto(self) -> v1::OperatorRole {
+        match self {
+            Self::Admin => v1::OperatorRole::Admin,
+            Self::Writer => v1::OperatorRole::Writer,
+            Self::Auditor => v1::OperatorRole::Auditor,
+            Self::Rotator => v1::OperatorRole::Rotator,
+            Self::Backup => v1::OperatorRole::Backup,
+        }
+    }
+}
+
 /// Arguments of `keyhole operator create`.
 #[derive(Debug, Args)]
 pub(crate) struct OperatorCreateArgs {
@@ -159,17 +171,10 @@ impl OperatorCommand {
 impl OperatorCreateArgs {
     async fn run(self, global: &GlobalOptions, console: &mut Console) -> Result<(), Failure> {
         value::protect_process()?;
-        let role = match self.role {
-            Role::Admin => v1::OperatorRole::Admin,
-            Role::Writer => v1::OperatorRole::Writer,
-            Role::Auditor => v1::OperatorRole::Auditor,
-            Role::Rotator => v1::OperatorRole::Rotator,
-            Role::Backup => v1::OperatorRole::Backup,
-        };
         let mut manager = ManagerClient::connect(global).await?;
         let mut request = v1::CreateOperatorRequest {
             name: self.name.clone(),
-            role: role.into(),
+            role: self.role.to_proto().into(),
             secrets: self.secrets,
             services: self.services,
             seconds: self.expiry.as_secs(),
@@ -178,10 +183,9 @@ impl OperatorCreateArgs {
             recipients: self.recipient,
         };
         let Some(out) = self.out else {
-            manager.require_level(3, "--pods").await?;
-            let created = manager.api.create_operator(request).await.map_err(about(&self.name))?;
-            return console.line(&created.into_inner().operator.unwrap_or_default().id);
+            return create_for_pods(&mut manager, request, console).await;
         };
+
         let is_piped = out.as_os_str() == "-";
         if is_piped && std::io::IsTerminal::is_terminal(&std::io::stdout()) {
             return Err(Failure::usage(
@@ -189,10 +193,12 @@ impl OperatorCreateArgs {
             ));
         }
         let file = if is_piped { None } else { Some(NewCredentialsFile::create(&out)?) };
+
         let (key, csr) = key_and_csr().map_err(Failure::new)?;
         request.csr = csr.into();
         let created =
             manager.api.create_operator(request).await.map_err(about(&self.name))?.into_inner();
+
         let bundle = CredentialBundle::new(&created, &key);
         let Some(mut file) = file else { return console.print(&bundle.to_text()?) };
         file.write(&bundle).map_err(|failure| {
@@ -209,6 +215,18 @@ impl OperatorCreateArgs {
         ));
         console.line(&created.operator.unwrap_or_default().id)
     }
+}
+
+/// Creates an operator without a key, as whom pods log in with their service account tokens.
+async fn create_for_pods(
+    manager: &mut ManagerClient,
+    request: v1::CreateOperatorRequest,
+    console: &mut Console,
+) -> Result<(), Failure> {
+    manager.require_level(3, "--pods").await?;
+    let name = request.name.clone();
+    let created = manager.api.create_operator(request).await.map_err(about(&name))?;
+    console.line(&created.into_inner().operator.unwrap_or_default().id)
 }
 
 async fn renew(global: &GlobalOptions, console: &mut Console) -> Result<(), Failure> {

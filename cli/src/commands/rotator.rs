@@ -151,6 +151,7 @@ impl RotatorRunArgs {
         cluster.list().await.map_err(Failure::new)?;
         let secrets = config.names().join(" ");
         tracing::info!(secrets, "ready");
+
         let cluster = Arc::new(cluster);
         let work = async {
             tokio::join!(
@@ -220,9 +221,11 @@ impl RotatorCheckArgs {
         value::protect_process()?;
         let config = self.selected_config()?;
         let admins = config.sources().filter_map(|(_, settings)| settings.get("admin")?.as_str());
-        if !self.in_task && admins.map(PathBuf::from).any(|file| !file.exists()) {
+        let needs_task = !self.in_task && admins.map(PathBuf::from).any(|file| !file.exists());
+        if needs_task {
             return Err(exec_as_task(global));
         }
+
         let cluster = RotatorClient::new(global, self.files.operator)?;
         let mut outcome = Ok(());
         for (name, section) in &config.secrets {
@@ -248,7 +251,9 @@ impl RotatorCheckArgs {
             }
         }
         for section in &config.stores {
-            if !stores::check(&cluster, section, self.adopt, &self.item, console).await? {
+            let has_passed =
+                stores::check(&cluster, section, self.adopt, &self.item, console).await?;
+            if !has_passed {
                 outcome = Err(Failure::reported());
             }
         }

@@ -94,7 +94,8 @@ impl RotatorAddArgs {
         let registration = Registration::new(global, &mut manager, &self.secret).await?;
         let admin = &registration.login;
         let (added, mut setup) = self.plan(&registration.login_path, console)?;
-        let is_rotated = self.check_names(&mut manager, admin, added.is_empty()).await?;
+        let has_section = added.is_empty();
+        let is_rotated = self.check_names(&mut manager, admin, has_section).await?;
         let login = registration.login_for(&mut manager, &mut setup).await?;
 
         let operator = self.files.operator.clone().unwrap_or_else(|| OPERATOR_FILE.into());
@@ -107,6 +108,7 @@ impl RotatorAddArgs {
             manager.api.rotate_at_source(request).await?;
         }
         sections::append(&self.files.file, &added)?;
+
         console.print(&setup.sql().map_err(Failure::new)?)?;
         if self.keeps_login() {
             console.note(&format!("The role {} keeps its password, also after 'rotate --now'. 'keyhole status' names it until you end it.", self.like));
@@ -163,6 +165,7 @@ impl RotatorAddArgs {
                 "--sslrootcert is relative, but each program has its own folder: begin it with /",
             ));
         }
+
         let name = self.secret.as_str();
         let text = self.section_text(dialect, admin);
         let file = self.files.file.display();
@@ -192,6 +195,7 @@ impl RotatorAddArgs {
                 )));
             }
         };
+
         let section = parse(&(before + &added))?
             .remove(&self.secret)
             .ok_or_else(|| Failure::new(format!("cannot add [{name}] to {file}")))?;
@@ -216,25 +220,23 @@ impl RotatorAddArgs {
         let find = |name: &str| secrets.iter().find(|secret| secret.name == name);
         let rotations =
             manager.api.list_rotations(v1::ListRequest {}).await?.into_inner().rotations;
-        let reason = match rotations.iter().find(|rotation| rotation.name == name) {
-            Some(rotation) if !rotation.credentials.is_empty() && !has_section => {
-                format!(
-                    "a rotator makes secret {name} already, but its section is not in this file: repeat the command where it is, or choose another name"
-                )
-            }
-            None if find(name).is_some() && !self.adopt => {
-                format!(
-                    "secret {name} exists, and its programs would get another kind of value: choose another name, or add --adopt"
-                )
-            }
-            _ if find(admin).is_some_and(|secret| !secret.labels.contains_key(LABEL)) => {
-                format!(
-                    "secret {admin} exists, and the rotator needs this name for its login: choose another name than {name}"
-                )
-            }
-            rotation => {
-                return Ok(rotation.is_some_and(|rotation| !rotation.credentials.is_empty()));
-            }
+        let rotation = rotations.iter().find(|rotation| rotation.name == name);
+        let is_rotated = rotation.is_some_and(|rotation| !rotation.credentials.is_empty());
+
+        let reason = if is_rotated && !has_section {
+            format!(
+                "a rotator makes secret {name} already, but its section is not in this file: repeat the command where it is, or choose another name"
+            )
+        } else if rotation.is_none() && find(name).is_some() && !self.adopt {
+            format!(
+                "secret {name} exists, and its programs would get another kind of value: choose another name, or add --adopt"
+            )
+        } else if find(admin).is_some_and(|secret| !secret.labels.contains_key(LABEL)) {
+            format!(
+                "secret {admin} exists, and the rotator needs this name for its login: choose another name than {name}"
+            )
+        } else {
+            return Ok(is_rotated);
         };
         Err(Failure::new(reason).about(name))
     }

@@ -1,6 +1,9 @@
 //! `keyhole rotator ls`.
 
+use std::collections::BTreeMap;
+
 use keyhole_client::options::global::GlobalOptions;
+use keyhole_domain::SecretName;
 use keyhole_proto::v1;
 use keyhole_rotator::config;
 use keyhole_rotator::work::Managers;
@@ -55,28 +58,14 @@ pub(super) async fn run(
     };
     let listing = Listing::new(columns, options)?;
     let cluster = RotatorClient::new(global, files.operator.clone())?;
-    let mut known = cluster.list().await.map_err(Failure::new)?;
-    // The managers keep a problem only from a secret's first run on.
-    for (name, section) in &sections {
-        if known.iter().any(|rotation| rotation.name == name.as_str()) {
-            continue;
-        }
-        let exists = cluster.has_secret(name).await;
-        let problem = match &section.conflict {
-            Some(conflict) => conflict.clone(),
-            None if exists => {
-                format!("somebody else has made it; see 'keyhole rotator check {name}'")
-            }
-            None => continue,
-        };
-        known.push(v1::RotationInfo { name: name.to_string(), problem, ..Default::default() });
-    }
+    let rotations = fetch_rotations(&cluster, &sections).await?;
+
     let now = console.now();
     let mut rows = Vec::new();
     for (name, section) in &sections {
         let name = name.as_str();
         let rotation =
-            known.iter().find(|rotation| rotation.name == name).cloned().unwrap_or_default();
+            rotations.iter().find(|rotation| rotation.name == name).cloned().unwrap_or_default();
         let subject = FilterSubject { id: &rotation.secret, name, labels: None, properties: &[] };
         if Filter::matches(&options.filters, &subject) {
             rows.push(secret_row(name, section, &rotation, now));
@@ -99,21 +88,55 @@ pub(super) async fn run(
     console.print(&listing.show(&rows)?)
 }
 
+/// Returns the managers' rotations, and a placeholder with the problem for each section whose
+/// first run is blocked. The managers store a secret's problem only from its first run on.
+async fn fetch_rotations(
+    cluster: &RotatorClient,
+    sections: &BTreeMap<SecretName, config::Section>,
+) -> Result<Vec<v1::RotationInfo>, Failure> {
+    let mut rotations = cluster.list().await.map_err(Failure::new)?;
+    for (name, section) in sections {
+        if rotations.iter().any(|rotation| rotation.name == name.as_str()) {
+            continue;
+        }
+        let exists = cluster.has_secret(name).await;
+        let problem = match &section.conflict {
+            Some(conflict) => conflict.clone(),
+            None if exists => {
+                format!("somebody else has made it; see 'keyhole rotator check {name}'")
+            }
+            None => continue,
+        };
+        rotations.push(v1::RotationInfo { name: name.to_string(), problem, ..Default::default() });
+    }
+    Ok(rotations)
+}
+
 fn secret_row(
     name: &str,
     section: &config::Section,
     rotation: &v1::RotationInfo,
     now: u64,
 ) -> Datum {
-    let next = match section.schedule {
-        _ if section.is_paused() => "paused".to_owned(),
-        _ if rotation.asked_at != 0 || rotation.current == 0 => "now".to_owned(),
-        None => "on request".to_owned(),
-        Some(schedule) => time::until(schedule.next(name, rotation.made_at, now), now),
+    let is_requested = rotation.asked_at != 0;
+    let has_version = rotation.current != 0;
+    let next = if section.is_paused() {
+        "paused".to_owned()
+    } else if is_requested || !has_version {
+        "now".to_owned()
+    } else if let Some(schedule) = section.schedule {
+        time::until(schedule.next(name, rotation.made_at, now), now)
+    } else {
+        "on request".to_owned()
     };
+
     let mut current = Vec::new();
     let mut old = Vec::new();
-    for credential in rotation.credentials.iter().filter(|credential| credential.ended_at == 0) {
+    for credential in &rotation.credentials {
+        let is_revoked = credential.ended_at != 0;
+        if is_revoked {
+            continue;
+        }
         if credential.version == rotation.current {
             current.push(credential.id.as_str());
         } else {
@@ -134,12 +157,12 @@ fn secret_row(
 }
 
 fn store_row(section: &config::StoreSection, report: &v1::SectionReport, now: u64) -> Datum {
-    let (next, problem) = match report.next_at {
-        _ if !report.is_followed => {
-            (String::new(), "no rotator follows it; see 'systemctl status keyhole-rotator'")
-        }
-        at if at <= now => ("now".to_owned(), report.problem.as_str()),
-        at => (time::until(at, now).to_lowercase(), report.problem.as_str()),
+    let (next, problem) = if !report.is_followed {
+        (String::new(), "no rotator follows it; see 'systemctl status keyhole-rotator'")
+    } else if report.next_at <= now {
+        ("now".to_owned(), report.problem.as_str())
+    } else {
+        (time::until(report.next_at, now).to_lowercase(), report.problem.as_str())
     };
     let last = match report.last_success {
         0 => "not known".to_owned(),

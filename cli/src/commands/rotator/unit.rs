@@ -35,15 +35,18 @@ pub(super) fn prepare(files: &RotatorFiles, config: &RotatorConfig) -> Result<()
                 }
             }
         }
-        match &files.operator {
-            Some(file) if file != Path::new(OPERATOR_FILE) => sandbox.grant_parent_dir(file),
-            // The user can remove the file behind the link.
-            _ if Path::new(OPERATOR_FILE).symlink_metadata().is_ok() => {
-                sandbox.replace_with_symlink(Path::new(OPERATOR_FILE), Path::new(OWN_OPERATOR))
-            }
-            _ => Err(Obstacle::ChosenByRoot(format!(
-                "it has no operator of its own in {OPERATOR_FILE}"
-            ))),
+
+        if let Some(file) = &files.operator
+            && file != Path::new(OPERATOR_FILE)
+        {
+            return sandbox.grant_parent_dir(file);
         }
+        // Look at the link itself, because the user can remove the file behind it.
+        if Path::new(OPERATOR_FILE).symlink_metadata().is_err() {
+            return Err(Obstacle::ChosenByRoot(format!(
+                "it has no operator of its own in {OPERATOR_FILE}"
+            )));
+        }
+        sandbox.replace_with_symlink(Path::new(OPERATOR_FILE), Path::new(OWN_OPERATOR))
     })
 }
