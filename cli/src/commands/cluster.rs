@@ -216,6 +216,15 @@ impl ClusterJoinTokenArgs {
         if self.quiet {
             return console.line(&reply.token);
         }
+        self.print_instructions(reply, console)
+    }
+
+    /// Prints the commands with which a machine joins.
+    fn print_instructions(
+        &self,
+        reply: v1::JoinTokenReply,
+        console: &mut Console,
+    ) -> Result<(), Failure> {
         let v1::JoinTokenReply { token, address, .. } = reply;
         let (kind, command) = match self.role {
             Role::Worker => {
@@ -272,6 +281,7 @@ impl ClusterCaArgs {
             let line_ending = pem::EncodeConfig::new().set_line_ending(pem::LineEnding::LF);
             return console.line(pem::encode_config(&certificate, line_ending).trim_end());
         }
+
         let imported = match imported {
             Some(ca) => Some(ca.sealed_for(&manager.seal_recipient().await?)?),
             None => None,
@@ -279,6 +289,7 @@ impl ClusterCaArgs {
         let request = v1::RotateCaRequest { brought: imported };
         let mut cluster = manager.api.rotate_ca(request).await?.into_inner();
         let number = cluster.ca_number;
+
         // Renew this operator's certificate too. Otherwise the cluster would have to trust the
         // previous CA until the old certificate expires.
         if let Some(context) = ContextStore::selected_context(global)? {
@@ -291,6 +302,7 @@ impl ClusterCaArgs {
             })?;
             manager = ManagerClient::connect(global).await?;
         }
+
         while self.wait && cluster.ca_number == number && cluster.former_cas_until > 0 {
             let left = cluster.former_certificates;
             console.progress(&format!(

@@ -205,12 +205,12 @@ impl AuditSearchArgs {
             (AuditKind::Changes, _) => &CHANGES,
             (AuditKind::Reads, None) => &READS,
             (AuditKind::Reads, Some(_)) => &READS_OF_ONE_SECRET,
-            _ if self.node.is_some() || self.until.is_some() => {
-                return Err(Failure::usage(
-                    "a grant is unused only on all nodes and until now; leave out --node and --until",
-                ));
-            }
             _ => {
+                if self.node.is_some() || self.until.is_some() {
+                    return Err(Failure::usage(
+                        "a grant is unused only on all nodes and until now; leave out --node and --until",
+                    ));
+                }
                 self.options.since.get_or_insert(TimeArg::Ago(UNUSED_AFTER));
                 &UNUSED
             }
@@ -274,14 +274,17 @@ impl QueryOptions {
         let listing = Listing::new(columns, &options)?;
         let now = console.now();
         query.since = self.since.map_or(0, |since| since.nanos(now));
-        if query.since > now || (1..=query.since).contains(&query.until) {
+        let ends_before_start = query.until != 0 && query.until <= query.since;
+        if query.since > now || ends_before_start {
             return Err(Failure::usage(
                 "the period does not begin before its end; check --since, which is in UTC",
             ));
         }
+
         let kind = query.kind();
         let mut manager = ManagerClient::connect_waiting(global, SCAN_TIMEOUT).await?;
         let answer = manager.api.ask_audit(query).await?.into_inner();
+
         let rows: Vec<_> = answer.rows.iter().map(|entry| row(kind, entry, now)).collect();
         // The exit code must report a gap even if `head` has closed the pipe.
         let printed = console.print(&listing.show(&rows)?);
@@ -294,19 +297,25 @@ impl QueryOptions {
             }
         }
         answer.notes.iter().for_each(|note| console.note(note));
-        let Some(until) = answer.gaps.iter().map(|gap| gap.until).max() else { return printed };
-        let reasons = Vec::from_iter(answer.gaps.iter().map(|gap| gap.why.as_str())).join("; ");
-        Err(Failure::new(match until {
-            u64::MAX => format!("the answer may be incomplete: {reasons}"),
-            _ => {
-                let next = UNIX_EPOCH + Duration::from_nanos(until) + Duration::from_secs(1);
-                let next = humantime::format_rfc3339_seconds(next);
-                // A gap in the reads lasts to the end of its day.
-                let ahead = if until > now { ", which has not come yet" } else { "" };
-                format!("the answer is complete only with --since {next}{ahead}: {reasons}")
-            }
-        }))
+        require_complete(&answer, now)?;
+        printed
     }
+}
+
+/// Returns an error if the answer has gaps. The error says since when the answer is complete.
+fn require_complete(answer: &v1::AuditAnswer, now: u64) -> Result<(), Failure> {
+    let Some(until) = answer.gaps.iter().map(|gap| gap.until).max() else { return Ok(()) };
+    let reasons = Vec::from_iter(answer.gaps.iter().map(|gap| gap.why.as_str())).join("; ");
+    Err(Failure::new(match until {
+        u64::MAX => format!("the answer may be incomplete: {reasons}"),
+        _ => {
+            let next = UNIX_EPOCH + Duration::from_nanos(until) + Duration::from_secs(1);
+            let next = humantime::format_rfc3339_seconds(next);
+            // A gap in the reads lasts to the end of its day.
+            let ahead = if until > now { ", which has not come yet" } else { "" };
+            format!("the answer is complete only with --since {next}{ahead}: {reasons}")
+        }
+    }))
 }
 
 fn row(kind: AuditKind, row: &v1::AuditRow, now: u64) -> Datum {

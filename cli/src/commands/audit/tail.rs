@@ -53,14 +53,15 @@ impl AuditTailArgs {
     ) -> Result<(), Failure> {
         let is_remote =
             global.context.is_some() || matches!(global.host, Some(ManagerAddress::Tcp(_)));
-        match self.source.files() {
-            _ if self.source.data_dir != Path::new(DATA_DIR) => self.read_files(console).await,
-            Ok(_) if !is_remote => self.read_files(console).await,
-            found => match ManagerClient::connect(global).await {
-                Ok(manager) => self.read_remote(manager, console).await,
-                Err(failure) if is_remote => Err(failure),
-                Err(failure) => Err(found.err().unwrap_or(failure)),
-            },
+        let local_files = self.source.files();
+        let has_custom_dir = self.source.data_dir != Path::new(DATA_DIR);
+        if has_custom_dir || (local_files.is_ok() && !is_remote) {
+            return self.read_files(console).await;
+        }
+        match ManagerClient::connect(global).await {
+            Ok(manager) => self.read_remote(manager, console).await,
+            Err(failure) if is_remote => Err(failure),
+            Err(failure) => Err(local_files.err().unwrap_or(failure)),
         }
     }
 
@@ -107,6 +108,7 @@ impl AuditTailArgs {
                 break;
             }
         }
+
         for line in last {
             console.print(&line)?;
         }

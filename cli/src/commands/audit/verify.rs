@@ -52,6 +52,7 @@ impl AuditVerifyArgs {
                 "--checkpoints is only for the audit of a node; name the node's data folder with --data-dir",
             ));
         }
+
         // Ask the cluster first, then read the files. In the other order, the manager could write a
         // new line after the files were read. If the cluster then named this line, the line would
         // seem to be missing.
@@ -69,10 +70,13 @@ impl AuditVerifyArgs {
         }
         read_all(&mut verifier, &files)?;
         let report = verifier.finish();
-        let checkpoint_summary = match &report.newest {
-            _ if self.offline => "not compared with what the cluster noted (--offline)".to_owned(),
-            None => "the cluster has noted none of them yet".to_owned(),
-            Some(newest) => describe_checkpoint("the cluster", newest, &report, now),
+
+        let checkpoint_summary = if self.offline {
+            "not compared with what the cluster noted (--offline)".to_owned()
+        } else if let Some(newest) = &report.newest {
+            describe_checkpoint("the cluster", newest, &report, now)
+        } else {
+            "the cluster has noted none of them yet".to_owned()
         };
         print_report("manager", &report, &checkpoint_summary, console)
     }
@@ -115,6 +119,7 @@ impl AuditVerifyArgs {
                     .map_err(|error| Failure::new(format!("cannot read the audit: {error}")))?,
             )
         };
+
         let now = console.now();
         let mut verifier = Verifier::for_node(checkpoints, self.files.is_empty());
         read_all(&mut verifier, files)?;

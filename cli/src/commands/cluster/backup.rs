@@ -104,10 +104,11 @@ impl ClusterBackupArgs {
                 "a backup is not written to a terminal; give a file, or a pipe",
             ));
         }
-        let passphrase = match (&self.passphrase_file, self.recipient.is_empty()) {
-            (Some(source), _) => Some(read_passphrase_line(console, source)?),
-            (None, true) => Some(prompt_twice(console)?),
-            (None, false) => None,
+
+        let passphrase = match &self.passphrase_file {
+            Some(source) => Some(read_passphrase_line(console, source)?),
+            None if self.recipient.is_empty() => Some(prompt_twice(console)?),
+            None => None,
         };
         let mut manager = ManagerClient::connect(global).await?;
         let passphrase = match passphrase {
@@ -118,11 +119,12 @@ impl ClusterBackupArgs {
             None => None,
         };
         let request = v1::BackupRequest {
-            recipients: self.recipient,
+            recipients: self.recipient.clone(),
             passphrase,
             confirms: true,
             ..Default::default()
         };
+
         if to_stdout {
             let chunks = manager.api.backup(request).await?.into_inner();
             let first = write_chunks(chunks, &mut io::stdout().lock()).await?;
@@ -130,6 +132,16 @@ impl ClusterBackupArgs {
             confirm(&mut manager, console, &first).await;
             return Ok(());
         }
+        self.write_file(&mut manager, request, console).await
+    }
+
+    /// Stores the backup in its file. With `--keep`, it then removes the oldest backups.
+    async fn write_file(
+        &self,
+        manager: &mut ManagerClient,
+        request: v1::BackupRequest,
+        console: &mut Console,
+    ) -> Result<(), Failure> {
         let mut path =
             if self.keep.is_some() { self.file.join(".keyhole") } else { self.file.clone() };
         let mut file = AtomicFile::create(&path, self.overwrite)?;
@@ -141,7 +153,8 @@ impl ClusterBackupArgs {
             file.destination.clone_from(&path);
         }
         file.persist()?;
-        confirm(&mut manager, console, &first).await;
+        confirm(manager, console, &first).await;
+
         if let Some(count) = self.keep {
             backup_series::prune(&self.file, &header, count)?;
         }

@@ -83,15 +83,16 @@ impl ClusterUnlockArgs {
 async fn wait_until_serving(global: &GlobalOptions) -> Result<(), Failure> {
     let deadline = Instant::now() + SERVE_TIMEOUT;
     loop {
-        match fetch_status(global).await {
-            Ok(status) if !status.locked => return Ok(()),
-            _ if Instant::now() >= deadline => {
-                return Err(Failure::new(
-                    "the manager accepted the key, but does not serve yet; see its log",
-                ));
-            }
-            _ => tokio::time::sleep(PROGRESS_INTERVAL).await,
+        let is_serving = fetch_status(global).await.is_ok_and(|status| !status.locked);
+        if is_serving {
+            return Ok(());
         }
+        if Instant::now() >= deadline {
+            return Err(Failure::new(
+                "the manager accepted the key, but does not serve yet; see its log",
+            ));
+        }
+        tokio::time::sleep(PROGRESS_INTERVAL).await;
     }
 }
 
@@ -168,12 +169,11 @@ pub(super) async fn lock_new_cluster(
     let deadline = Instant::now() + LOCK_TIMEOUT;
     loop {
         let cluster = poll_status(manager, "autolock is on").await?;
-        match cluster.managers.iter().find(|member| !member.store_locked) {
-            None => return Ok(()),
-            Some(pending) if Instant::now() >= deadline => {
-                return Err(Failure::new(describe_rewrite(pending)));
-            }
-            Some(_) => {}
+        let Some(pending) = cluster.managers.iter().find(|member| !member.store_locked) else {
+            return Ok(());
+        };
+        if Instant::now() >= deadline {
+            return Err(Failure::new(describe_rewrite(pending)));
         }
     }
 }
@@ -244,6 +244,7 @@ impl ClusterRotateStoreKeysArgs {
             console.warn(UNSEEN_KEY_WARNING);
         }
         show_key_if_terminal(&mut manager, console, &cluster).await?;
+
         loop {
             let behind: Vec<String> = cluster
                 .managers

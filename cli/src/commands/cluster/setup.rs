@@ -100,27 +100,10 @@ impl ClusterInitArgs {
         let NewManager { config, address, command } =
             NewManager::plan(global, console, &mut settings, options).await?;
         check_no_node()?;
+
         app::harden_process().map_err(Failure::new)?;
-        // This manager runs only until this machine's node has joined, and the store has its keys.
-        let manager = app::start(ManagerConfig { init: true, ..config.clone() })
-            .await
-            .map_err(Failure::new)?;
-        let finished = async {
-            join_own_node(&settings, &config.socket, manager.address())
-                .await
-                .map_err(|failure| format!("this machine's node did not join it: {failure}"))?;
-            enable_autolock(global, console, &config)
-                .await
-                .map_err(|failure| format!("its store was not locked: {failure}"))
-        }
-        .await;
-        manager.shutdown().await.map_err(Failure::new)?;
-        finished.map_err(|reason| {
-            Failure::new(format!(
-                "the cluster was created, but {reason}; empty {} and {NODE_DIR}, and try again",
-                config.data_dir.display()
-            ))
-        })?;
+        create_cluster(global, console, &settings, &config).await?;
+
         if !has_units {
             return console.print(&format!(
                 "The cluster is ready. There is no systemd with the units of Keyhole here, so start it with these two \
@@ -135,6 +118,7 @@ impl ClusterInitArgs {
         services::wait_for_manager(console, &config.socket).await?;
         services::enable(NODE)?;
         services::wait_for_node(console, settings.node_socket()).await?;
+
         let address = address.unwrap_or_else(|| "ADDRESS:7070".to_owned());
         console.print(&format!(
             "The cluster runs, with a manager and a node on this machine.\n\n\
@@ -144,6 +128,34 @@ impl ClusterInitArgs {
             key_file_notice(&config)
         ))
     }
+}
+
+/// Initializes the data directories of a new cluster's first manager and first node.
+async fn create_cluster(
+    global: &GlobalOptions,
+    console: &mut Console,
+    settings: &UnitVariables,
+    config: &ManagerConfig,
+) -> Result<(), Failure> {
+    // This manager runs only until this machine's node has joined, and the store has its keys.
+    let manager =
+        app::start(ManagerConfig { init: true, ..config.clone() }).await.map_err(Failure::new)?;
+    let finished = async {
+        join_own_node(settings, &config.socket, manager.address())
+            .await
+            .map_err(|failure| format!("this machine's node did not join it: {failure}"))?;
+        enable_autolock(global, console, config)
+            .await
+            .map_err(|failure| format!("its store was not locked: {failure}"))
+    }
+    .await;
+    manager.shutdown().await.map_err(Failure::new)?;
+    finished.map_err(|reason| {
+        Failure::new(format!(
+            "the cluster was created, but {reason}; empty {} and {NODE_DIR}, and try again",
+            config.data_dir.display()
+        ))
+    })
 }
 
 /// With an unlock program, turns autolock on in the manager that runs in this process.
@@ -220,6 +232,7 @@ impl ClusterJoinArgs {
         let has_units = services::has_units();
         let mut settings =
             if has_units { UnitVariables::read(command_line)? } else { UnitVariables::default() };
+
         let (command, manager_socket) = if self.manager {
             let options = ManagerOptions {
                 advertise: self.advertise,
@@ -239,6 +252,7 @@ impl ClusterJoinArgs {
             join_node(&settings, &self.address, &token).await?;
             ("keyhole node run".to_owned(), None)
         };
+
         if !has_units {
             return console.print(&format!(
                 "This machine has joined the cluster. There is no systemd with the units of Keyhole here, so start it with \

@@ -83,8 +83,10 @@ pub(in crate::commands) fn finish_check(
 
 /// The exit code of `--check`.
 pub(in crate::commands) fn exit_code(cluster: &v1::ClusterInfo) -> u8 {
+    if cluster.locked || !is_writable(cluster) {
+        return EXIT_UNUSABLE;
+    }
     match cluster.health.as_str() {
-        _ if cluster.locked || !is_writable(cluster) => EXIT_UNUSABLE,
         "ok" => 0,
         _ => 1,
     }
@@ -208,25 +210,6 @@ fn pretty(cluster: &v1::ClusterInfo, now: u64) -> String {
     if cluster.locked {
         return pretty_locked(cluster);
     }
-    let backup = match cluster.last_backup_at {
-        0 => "never".to_owned(),
-        at if cluster.backup_of_former_ca => {
-            format!(
-                "{}, before the root CA changed: nodes would not trust a cluster restored from it; make a new backup",
-                time::rfc3339(at)
-            )
-        }
-        at => time::rfc3339(at),
-    };
-    let former = match cluster.former_cas_until {
-        0 => String::new(),
-        until => format!(
-            "; the previous CA is trusted until {}, for {} managers, nodes and operators without a new certificate",
-            time::rfc3339(until),
-            cluster.former_certificates
-        ),
-    };
-    let ca = key_age(cluster.ca_since, now).map_or(String::new(), |age| format!("{age}, "));
     let used = size::human(cluster.value_bytes);
     let lifetime = Duration::from_secs(cluster.certificate_seconds);
     let mut lines = vec![
@@ -253,8 +236,8 @@ fn pretty(cluster: &v1::ClusterInfo, now: u64) -> String {
         ("Autolock", autolock(cluster).to_owned()),
         ("Certificates", format!("live {}", humantime::format_duration(lifetime))),
         ("This manager's", time::expiry(cluster.certificate_expires_at, now)),
-        ("CA", format!("{ca}{}{former}", time::expiry(cluster.ca_expires_at, now))),
-        ("Last backup", backup),
+        ("CA", describe_ca(cluster, now)),
+        ("Last backup", describe_last_backup(cluster)),
         ("Refused", format!("{} requests since this manager started", cluster.refused)),
     ];
     if cluster.shred.is_some() {
@@ -263,6 +246,32 @@ fn pretty(cluster: &v1::ClusterInfo, now: u64) -> String {
     let members: Vec<_> =
         cluster.managers.iter().map(|manager| pretty_manager(cluster, manager, now)).collect();
     pretty_lines(&lines) + &pretty_list("Managers", &members)
+}
+
+fn describe_last_backup(cluster: &v1::ClusterInfo) -> String {
+    match cluster.last_backup_at {
+        0 => "never".to_owned(),
+        at if cluster.backup_of_former_ca => {
+            format!(
+                "{}, before the root CA changed: nodes would not trust a cluster restored from it; make a new backup",
+                time::rfc3339(at)
+            )
+        }
+        at => time::rfc3339(at),
+    }
+}
+
+fn describe_ca(cluster: &v1::ClusterInfo, now: u64) -> String {
+    let former = match cluster.former_cas_until {
+        0 => String::new(),
+        until => format!(
+            "; the previous CA is trusted until {}, for {} managers, nodes and operators without a new certificate",
+            time::rfc3339(until),
+            cluster.former_certificates
+        ),
+    };
+    let age = key_age(cluster.ca_since, now).map_or(String::new(), |age| format!("{age}, "));
+    format!("{age}{}{former}", time::expiry(cluster.ca_expires_at, now))
 }
 
 fn pretty_manager(cluster: &v1::ClusterInfo, manager: &v1::ManagerInfo, now: u64) -> String {

@@ -70,6 +70,7 @@ impl ClusterUpdateArgs {
         if !self.force && console.is_interactive() {
             self.confirm_losses(global, console).await?;
         }
+
         let unconstrained = match self.unconstrained {
             Some(Unconstrained::Allow) => v1::Unconstrained::Allow,
             Some(Unconstrained::Deny) => v1::Unconstrained::Deny,
@@ -91,6 +92,7 @@ impl ClusterUpdateArgs {
                 "this manager is older than 0.2 and knows no cluster levels; upgrade it first",
             ));
         }
+
         console.line(&cluster.id)?;
         match self.autolock {
             Some(true) => lock::show_unlock_key(&mut manager, console).await,
