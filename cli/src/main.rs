@@ -38,6 +38,7 @@ fn main() -> ExitCode {
         let succeeded = complete::print_candidates(&shell, &argv, Cli::command);
         return if succeeded { ExitCode::SUCCESS } else { ExitCode::FAILURE };
     }
+
     let mut console = Console::stdio();
     let failure = match parse(&argv) {
         Ok(cli) => {
@@ -68,6 +69,7 @@ fn main() -> ExitCode {
             }
         }
     };
+
     let exit = if uses_child_exit_codes(&argv) {
         failure.wrapper_exit_code()
     } else {
@@ -99,7 +101,8 @@ fn warn_about_environment(argv: &[OsString], console: &mut Console) {
 /// The value of `--output` when the command line cannot be parsed.
 fn fallback_output(argv: &[OsString]) -> OutputFormat {
     if let Some(arg) = config::explicit_value(argv, "--output") {
-        return OutputFormat::from_str(&arg.to_string_lossy(), true).unwrap_or_default();
+        let ignore_case = true;
+        return OutputFormat::from_str(&arg.to_string_lossy(), ignore_case).unwrap_or_default();
     }
     configured_output(&argv[..1]).unwrap_or_default()
 }
@@ -232,6 +235,7 @@ fn dispatch(cli: Cli, console: &mut Console) -> Result<(), Failure> {
         },
         other => other,
     };
+
     // Serve the connection to the manager on a second thread. A prompt, or a slow reader of the
     // output, can block the main thread for a long time. Without the second thread, the manager
     // would get no answer to a keepalive, and would close the connection.

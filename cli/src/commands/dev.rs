@@ -134,7 +134,7 @@ impl DevArgs {
             request = signals.next() => return Err(Failure::exited(request.exit_code())),
         }
         if self.ui {
-            let server = UiServer::bind(global, 0).await?;
+            let server = UiServer::bind(global, None).await?;
             console.note(&format!("Open {}", server.url("/")));
             tokio::spawn(server.serve());
         }
@@ -171,10 +171,12 @@ impl DevArgs {
         std::fs::remove_file(&kek).map_err(|error| {
             Failure::new(format!("cannot remove the key file {}: {error}", kek.display()))
         })?;
+
         let request =
             v1::JoinTokenRequest { role: v1::TokenRole::Worker.into(), rotate: false, seconds: 0 };
         let join = manager.api.join_token(request).await?.into_inner();
         start_node(env, daemons, &join).await?;
+
         let constraint = format!("node.hostname=={HOSTNAME}");
         let create = ["service", "create", SERVICE, "--constraint", &constraint];
         let mut create = create.map(str::to_owned).to_vec();
@@ -221,6 +223,7 @@ async fn start_node(
         .open(&token)
         .and_then(|mut file| file.write_all(join.token.as_bytes()))
         .map_err(|error| Failure::new(format!("cannot write {}: {error}", token.display())))?;
+
     let mut args: Vec<OsString> = [
         "node",
         "run",
@@ -244,6 +247,7 @@ async fn start_node(
         args.extend([option.into(), path.into()]);
     }
     let pid = daemons.start_node(env, args)?;
+
     // Check the source of the mount too, because another node may be mounted at the same place.
     let source = format!("keyhole-{pid}-");
     daemons

@@ -372,6 +372,7 @@ impl OperatorRmArgs {
             ));
             console.line(&removed_name(removed, name))
         };
-        for_each(console, &self.operators, remove).await.1
+        let (_, outcome) = for_each(console, &self.operators, remove).await;
+        outcome
     }
 }

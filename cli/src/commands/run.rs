@@ -70,6 +70,7 @@ impl RunArgs {
         };
         // Find the program first, so that a mistyped command creates no task.
         let file = find_program(Path::new(program))?;
+
         // Use only one thread, because the user and the group are changed only for the current
         // thread.
         let runtime = tokio::runtime::Builder::new_current_thread()
@@ -79,10 +80,12 @@ impl RunArgs {
         let (mut node, task) = runtime.block_on(self.register(global, console))?;
         // If this does not work, the task uses the directory that all processes share. `keyhole task
         // ls` shows that, and the node's log says why.
-        if try_unshare_mounts(Path::new(&task.mount)).unwrap_or_default() {
+        let has_mount_namespace = try_unshare_mounts(Path::new(&task.mount)).unwrap_or_default();
+        if has_mount_namespace {
             let request = v1::MountDirectoryRequest { id: task.id.clone() };
             let _ = runtime.block_on(node.mount_directory(request));
         }
+
         let mut command = Command::new(&file);
         command.arg0(program).args(arguments);
         let failure = match self.enter(&task).and_then(|()| self.set_variables(&task, &mut command))
@@ -90,6 +93,7 @@ impl RunArgs {
             Ok(()) => cannot_start(&file, &command.exec()),
             Err(failure) => failure,
         };
+
         // The command could not be started, so remove its task. The node still accepts this
         // connection, because it was opened before the user changed. If the removal fails, the task
         // is removed when this process exits.

@@ -139,7 +139,8 @@ impl ServiceRmArgs {
             removed.warnings.iter().for_each(|warning| console.warn(warning));
             console.line(&removed_name(removed, name))
         };
-        for_each(console, &self.services, remove).await.1
+        let (_, outcome) = for_each(console, &self.services, remove).await;
+        outcome
     }
 
     async fn confirm_removal(
@@ -157,7 +158,10 @@ impl ServiceRmArgs {
         }
         services.sort_by(|a, b| a.id.cmp(&b.id));
         services.dedup_by(|a, b| a.id == b.id);
-        file_loss_warning(&services).map_or(Ok(()), |loss| confirm(console, &loss))
+        match file_loss_warning(&services) {
+            Some(warning) => confirm(console, &warning),
+            None => Ok(()),
+        }
     }
 }
 

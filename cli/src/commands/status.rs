@@ -112,9 +112,13 @@ pub(super) async fn fetch_problems(
     manager: &mut ManagerClient,
 ) -> Result<v1::ProblemList, Failure> {
     match manager.api.list_problems(v1::ListRequest {}).await {
-        Err(status) if status.code() == Code::Unimplemented => {}
-        answer => return Ok(answer?.into_inner()),
+        Err(status) if status.code() == Code::Unimplemented => fetch_legacy_problems(manager).await,
+        answer => Ok(answer?.into_inner()),
     }
+}
+
+/// Builds a list for a manager before 0.3, whose only entry says that the manager is too old.
+async fn fetch_legacy_problems(manager: &mut ManagerClient) -> Result<v1::ProblemList, Failure> {
     let cluster = manager.api.cluster_status(v1::ClusterStatusRequest {}).await?.into_inner();
     let too_old = v1::Problem {
         kind: ProblemKind::Unknown.as_str().to_owned(),

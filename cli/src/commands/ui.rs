@@ -48,7 +48,7 @@ impl UiArgs {
             ));
         };
         ManagerClient::connect(global).await?;
-        let server = UiServer::bind(global, self.port.unwrap_or(0)).await?;
+        let server = UiServer::bind(global, self.port).await?;
         console.line(&format!(
             "Open {}   (it shows what your context may see; Ctrl-C ends it)",
             server.url(&path)

@@ -35,6 +35,9 @@ const OVERRIDDEN_BY: [(&str, [&str; 2]); 1] = [("format", ["quiet", "pretty"])];
 const RESTRICTING_OPTIONS: [&str; 6] =
     ["secrets", "services", "constraint", "constraint-add", "filter", "uid"];
 
+/// A known key is suggested for an unknown one if their Jaro-Winkler similarity is above this.
+const SIMILARITY_THRESHOLD: f64 = 0.85;
+
 /// The value of a global option on the command line, before clap parses it. The last one wins.
 pub(crate) fn explicit_value(argv: &[OsString], option: &str) -> Option<OsString> {
     let args: Vec<_> = argv.iter().skip(1).take_while(|word| *word != "--").collect();
@@ -147,6 +150,7 @@ impl LayeredCommand {
         if let Some(error) = layers.errors.into_iter().next() {
             return Err(Failure::new(error));
         }
+
         let layered = Self { command, given: layers.given };
         let matches = layered.command.clone().try_get_matches_from(&argv);
         matches.and_then(|matches| A::from_arg_matches(&matches)).map_err(|error| {
@@ -220,6 +224,7 @@ impl Layers<'_> {
             }
             self.layer_arg(arg, path, value)
         });
+
         let command = command.mut_subcommands(|sub| {
             let name = sub.get_name().to_owned();
             let path: Vec<_> = path.iter().cloned().chain([name.clone()]).collect();
@@ -243,6 +248,7 @@ impl Layers<'_> {
             }
             self.layer_command(sub, &path, table)
         });
+
         if let Some(key) = options.keys().next() {
             let advice = match nearest(key, known.iter().map(String::as_str)) {
                 Some(intended) => format!("did you mean {intended:?}?"),
@@ -423,7 +429,7 @@ fn nearest<'a>(input: &str, known: impl Iterator<Item = &'a str>) -> Option<&'a 
     let (score, best) = known
         .map(|word| (strsim::jaro_winkler(input, word), word))
         .max_by(|(a, _), (b, _)| a.total_cmp(b))?;
-    (score > 0.85).then_some(best)
+    (score > SIMILARITY_THRESHOLD).then_some(best)
 }
 
 /// The name of an option's variable, for example `KEYHOLE_MANAGER_RUN_LISTEN`.

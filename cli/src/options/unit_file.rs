@@ -46,7 +46,7 @@ impl UnitFile {
             reader.take_while(char::is_whitespace);
             match reader.rest.peek() {
                 None => return Self(lines),
-                Some('#' | ';') => drop(reader.take_while(|c| !is_line_end(c))),
+                Some('#' | ';') => reader.skip_line(),
                 Some(_) => lines.push(reader.assignment()),
             }
         }
@@ -116,12 +116,18 @@ struct Reader<'a> {
 impl Reader<'_> {
     fn next_if(&mut self, is_wanted: impl Fn(char) -> bool) -> Option<char> {
         let next = self.rest.next_if(|c| is_wanted(*c))?;
-        self.line += usize::from(next == '\n');
+        if next == '\n' {
+            self.line += 1;
+        }
         Some(next)
     }
 
     fn take_while(&mut self, is_wanted: impl Fn(char) -> bool) -> String {
         std::iter::from_fn(|| self.next_if(&is_wanted)).collect()
+    }
+
+    fn skip_line(&mut self) {
+        self.take_while(|c| !is_line_end(c));
     }
 
     fn assignment(&mut self) -> Line {
@@ -143,6 +149,7 @@ impl Reader<'_> {
                     break format!("{spaces}{plain}").replace('\t', " ").contains(" #");
                 }
             }
+            // Skip the closing quote.
             self.next_if(|_| true);
         };
         Line { number, name, value: Some(value), has_comment }

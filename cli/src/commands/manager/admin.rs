@@ -122,7 +122,8 @@ impl ManagerSelection {
             let member = manager.api.promote_manager(object_request(name)).await?.into_inner();
             print_role_change(console, &member)
         };
-        for_each(console, &self.managers, promote).await.1
+        let (_, outcome) = for_each(console, &self.managers, promote).await;
+        outcome
     }
 
     pub(crate) async fn demote(
@@ -155,7 +156,8 @@ impl ManagerSelection {
             let removed = manager.api.remove_manager(object_request(name)).await?.into_inner();
             console.line(&removed_name(removed, name))
         };
-        for_each(console, &self.managers, remove).await.1
+        let (_, outcome) = for_each(console, &self.managers, remove).await;
+        outcome
     }
 }
 

@@ -73,6 +73,7 @@ impl UnitSandbox {
             }
             configure(&mut sandbox).map(|()| sandbox.settings)
         });
+
         // Only root can write the marker, and it survives a reboot.
         let marker = PathBuf::from(format!("/var/lib/keyhole/.{unit}.sandboxed"));
         let (settings, marked) = match configured {
@@ -92,6 +93,7 @@ impl UnitSandbox {
         };
         marked
             .map_err(|error| Failure::new(format!("cannot write {}: {error}", marker.display())))?;
+
         let text = if settings.is_empty() { settings } else { format!("[Service]\n{settings}") };
         if text == before {
             return Ok(());
@@ -114,9 +116,11 @@ impl UnitSandbox {
             })
         };
         let configured_user = show("User")?;
-        if configured_user != unit && !(configured_user.is_empty() && was_root) {
+        let was_reset_by_us = configured_user.is_empty() && was_root;
+        if configured_user != unit && !was_reset_by_us {
             return Err(Obstacle::ChosenByRoot("a drop-in sets User=".to_owned()));
         }
+        // Without its last argument, `--prepare-unit`, this command line is that of the daemon.
         let mut argv: Vec<String> = std::env::args().collect();
         argv.pop();
         if !show("ExecStart")?.contains(&format!("argv[]={} ;", argv.join(" "))) {
@@ -124,6 +128,7 @@ impl UnitSandbox {
                 "a drop-in replaces its command; put the options into /etc/default/keyhole";
             return Err(Obstacle::ChosenByRoot(reason.to_owned()));
         }
+
         let user = User::from_name(unit).ok().flatten();
         let user = user.ok_or_else(|| {
             Obstacle::Untrusted("its user is missing; run systemd-sysusers".into())
@@ -137,6 +142,7 @@ impl UnitSandbox {
                 fs::set_permissions(dir, mode).map_err(io_obstacle(dir))?;
             }
         }
+
         // The unit file lists these two, so that a normal start needs no drop-in and no daemon-reload.
         let dir = unit.trim_start_matches("keyhole-");
         let writable =
@@ -207,7 +213,14 @@ impl UnitSandbox {
 
     fn has_permission(&self, metadata: &Metadata, permission: u32) -> bool {
         let is_in_group = metadata.gid() == self.user.gid.as_raw();
-        let shift = if self.owns(metadata) { 6 } else { 3 * u32::from(is_in_group) };
+        // `permission` is a bit for "others", so shift the owner's or the group's bits there.
+        let shift = if self.owns(metadata) {
+            6
+        } else if is_in_group {
+            3
+        } else {
+            0
+        };
         (metadata.mode() >> shift) & permission == permission
     }
 
@@ -223,6 +236,7 @@ impl UnitSandbox {
         if !fs::symlink_metadata(&dir).is_ok_and(|metadata| metadata.is_dir()) {
             return Ok(());
         }
+        // Only the parents need a permission, because the user gets the directory itself.
         self.check_access(configured, 0)?;
         let real = dir.canonicalize().map_err(io_obstacle(&dir))?;
         let text = real.to_str().filter(|text| is_safe_in_unit_file(text)).ok_or_else(|| {
@@ -231,6 +245,7 @@ impl UnitSandbox {
                 format!("systemd would misread the path {}; rename it", real.display()),
             )
         })?;
+
         let files = fs::read_dir(&real)
             .map_err(io_obstacle(&real))?
             .flatten()
@@ -243,6 +258,7 @@ impl UnitSandbox {
             }
         }
         restore_owner_access(&real).map_err(io_obstacle(&real))?;
+
         if !self.writable.iter().any(|known| real.starts_with(known)) {
             self.set(&format!("ReadWritePaths=\"-{text}\""));
             self.writable.push(real);

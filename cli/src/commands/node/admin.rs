@@ -232,6 +232,7 @@ impl NodeUpdateArgs {
         if is_drain && !self.force && console.is_interactive() {
             confirm_drain(&self.node, global, console).await?;
         }
+
         let availability = self.availability.map(Availability::to_proto).unwrap_or_default();
         let mut request = v1::UpdateNodeRequest {
             node: self.node.clone(),
@@ -307,11 +308,16 @@ impl NodeReplaceArgs {
                 "both names are of one node; 'keyhole node ls' has the ids",
             ));
         }
+
         let is_active = old.availability() == v1::Availability::Active;
         let request = v1::UpdateNodeRequest {
             node: new.id.clone(),
             label_add: old.labels.clone(),
-            availability: if is_active { 0 } else { old.availability },
+            availability: if is_active {
+                v1::Availability::Unspecified.into()
+            } else {
+                old.availability
+            },
             ..Default::default()
         };
         manager.api.update_node(request).await?;
@@ -319,6 +325,7 @@ impl NodeReplaceArgs {
             .api
             .remove_node(v1::RemoveNodeRequest { node: old.id.clone(), force: false })
             .await?;
+
         for service in manager.api.list_services(v1::ListRequest {}).await?.into_inner().services {
             if let Some(warning) = stale_constraint_warning(&service, &old, &new) {
                 console.warn(&warning);
@@ -341,7 +348,7 @@ fn stale_constraint_warning(
     let constraint = service.spec.as_ref()?.constraints.iter().find(|constraint| {
         constraint
             .split(['=', ' ', ','])
-            .any(|token| token == old.id || token == old.hostname && token != new.hostname)
+            .any(|token| token == old.id || (token == old.hostname && token != new.hostname))
     })?;
     let (key, value) = constraint.split_at(constraint.find(['=', ' ']).unwrap_or(0));
     let [before, after] =
@@ -385,7 +392,8 @@ impl NodeRmArgs {
             }
             console.line(&removed_name(removed, name))
         };
-        for_each(console, &self.nodes, remove).await.1
+        let (_, outcome) = for_each(console, &self.nodes, remove).await;
+        outcome
     }
 }
 

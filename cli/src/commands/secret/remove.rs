@@ -30,6 +30,7 @@ impl SecretRmArgs {
             removed.warnings.iter().for_each(|warning| console.warn(warning));
             console.line(&removed.name)
         };
-        for_each(console, &self.secrets, remove).await.1
+        let (_, outcome) = for_each(console, &self.secrets, remove).await;
+        outcome
     }
 }

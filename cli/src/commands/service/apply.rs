@@ -64,6 +64,7 @@ impl ServiceApplyArgs {
         if self.prune && !self.force && !self.dry_run && console.is_interactive() {
             confirm_removals(&mut manager, &request, console).await?;
         }
+
         let v1::ServicesApplied { items, revision, fault } =
             manager.api.apply_services(request).await?.into_inner();
         if let Some(v1::services_applied::Fault { service, grant, why: reason }) = fault {
@@ -76,12 +77,14 @@ impl ServiceApplyArgs {
                 self.file.display()
             )));
         }
+
         for item in &items {
             let would = if self.dry_run && item.change != "unchanged" { "would be " } else { "" };
             console.line(&format!("{}: {would}{}", item.name, item.change))?;
             item.differences.iter().try_for_each(|text| console.line(&format!("  {text}")))?;
             item.warnings.iter().for_each(|text| console.warn(text));
         }
+
         if revision.is_none() {
             return Ok(());
         }
@@ -120,7 +123,10 @@ async fn confirm_removals(
                 .push(manager.api.inspect_service(object_request(&item.name)).await?.into_inner());
         }
     }
-    file_loss_warning(&removed).map_or(Ok(()), |loss| confirm(console, &loss))
+    match file_loss_warning(&removed) {
+        Some(warning) => confirm(console, &warning),
+        None => Ok(()),
+    }
 }
 
 impl ServiceExportArgs {

@@ -196,7 +196,6 @@ impl ServiceUpdateArgs {
         let mut request = self.request()?;
         let unchanged =
             v1::UpdateServiceRequest { service: request.service.clone(), ..Default::default() };
-        let mut dismisses_failure = false;
         let clears_on_rotate = self.on_rotate == Some(None);
         if clears_on_rotate || (request == unchanged && self.docker.force) {
             let mut manager = ManagerClient::connect(global).await?;
@@ -206,18 +205,27 @@ impl ServiceUpdateArgs {
             if clears_on_rotate && has_label && !request.label_rm.contains(&label) {
                 request.label_rm.push(label);
             }
-            dismisses_failure = self.docker.force && found.has_failed_rollout;
+            let dismisses_failure = self.docker.force && found.has_failed_rollout;
             if request == unchanged && !dismisses_failure {
                 // Docker restarts the containers with --force. Here, it is enough that the service exists.
                 return console.line(&found.name);
             }
-        }
-        if request == unchanged && !dismisses_failure {
+        } else if request == unchanged {
             return Err(Failure::usage(
                 "nothing to update: give --secret-add, --secret-rm, --constraint-add, --constraint-rm, --label-add, \
                  --label-rm, --pods-add, --pods-rm, --update-parallelism, --update-monitor or --on-rotate",
             ));
         }
+        self.send(request, global, console).await
+    }
+
+    /// Completes the request with the service's current settings, sends it, and handles `--wait`.
+    async fn send(
+        &self,
+        mut request: v1::UpdateServiceRequest,
+        global: &GlobalOptions,
+        console: &mut Console,
+    ) -> Result<(), Failure> {
         let mut manager = ManagerClient::connect(global).await?;
         let has_pods = !(request.pods_add.is_empty() && request.pods_rm.is_empty());
         require_level(&mut manager, has_pods, &request.secret_add).await?;
@@ -227,6 +235,7 @@ impl ServiceUpdateArgs {
             request.update = self.update.applied_to(found.spec.and_then(|spec| spec.update));
         }
         keep_file_settings(&mut manager, &self.secret_add, &mut request).await?;
+
         let has_reads = has_reads(&request.secret_add);
         let changed =
             manager.api.update_service(request).await.map_err(about(&self.service))?.into_inner();

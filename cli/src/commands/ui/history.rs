@@ -99,12 +99,14 @@ async fn fetch_timeline(ctx: &mut PageContext<'_>) -> Result<Timeline, Failure> 
         },
         ..Default::default()
     };
-    if filter.since > ctx.now || (1..=filter.since).contains(&filter.until) {
+    let ends_before_start = filter.until != 0 && filter.until <= filter.since;
+    if filter.since > ctx.now || ends_before_start {
         return Err(Status::invalid_argument(
             "the period does not begin before its end; times are UTC",
         )
         .into());
     }
+
     let mut timeline = Timeline::default();
     let mut kinds = vec![AuditKind::Changes];
     // Operators cannot read values.

@@ -62,10 +62,11 @@ async fn rows(
     let is_unfiltered = request.text.is_empty() && request.after.is_empty();
     let v1::SearchResults { secrets, services, nodes, next } =
         ctx.manager.api.search(request).await?.into_inner();
+    if !is_unfiltered && secrets.is_empty() && services.is_empty() && nodes.is_empty() {
+        let notice = html! { p.empty { @if ctx.query.get("after").is_empty() { "No name or label has this text." } @else { "The list ends before this page." } } };
+        return Ok((notice, next));
+    }
     let table = match kind {
-        _ if !is_unfiltered && secrets.len() + services.len() + nodes.len() == 0 => {
-            html! { p.empty { @if ctx.query.get("after").is_empty() { "No name or label has this text." } @else { "The list ends before this page." } } }
-        }
         ObjectKind::Secret => secret_table(&secrets, ctx),
         ObjectKind::Service => service_table(&services, ctx),
         ObjectKind::Node => node_table(&nodes, ctx),

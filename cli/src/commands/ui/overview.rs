@@ -11,6 +11,7 @@ use super::components::{
 };
 use super::lists::node_table;
 use super::route::{ObjectKind, Query};
+use crate::commands::cluster::status::EXIT_UNUSABLE;
 use crate::commands::status;
 
 /// The other nodes are in their list.
@@ -20,7 +21,7 @@ pub(super) async fn page(ctx: &mut PageContext<'_>) -> Result<Page, Failure> {
     let v1::ProblemList { problems, cluster, .. } =
         status::fetch_problems(&mut ctx.manager).await?;
     // Without a quorum, the managers still list their problems, but no nodes.
-    let has_quorum = problems.iter().all(|problem| problem.exit_code < 2);
+    let has_quorum = problems.iter().all(|problem| problem.exit_code < u32::from(EXIT_UNUSABLE));
     let totals = if has_quorum { cluster.as_ref() } else { None };
     let mut sections = vec![summary(&problems, totals), problem_list(&problems)];
     if let Some(cluster) = &cluster {

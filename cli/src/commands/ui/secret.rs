@@ -68,14 +68,13 @@ pub(super) async fn page(name: &str, ctx: &mut PageContext<'_>) -> Result<Page, 
 }
 
 fn task_segment(task: &v1::TaskDelivery, status: &v1::SecretDelivery) -> Segment {
-    match status::progress(task) {
-        progress if progress > TaskProgress::Delivered || task.entitled == status.current => {
-            Segment::Progress(progress)
-        }
-        _ if status.trial.as_ref().is_some_and(|canary| canary.version == task.entitled) => {
-            Segment::Canary
-        }
-        _ => Segment::Pinned,
+    let progress = status::progress(task);
+    if progress > TaskProgress::Delivered || task.entitled == status.current {
+        Segment::Progress(progress)
+    } else if status.trial.as_ref().is_some_and(|canary| canary.version == task.entitled) {
+        Segment::Canary
+    } else {
+        Segment::Pinned
     }
 }
 

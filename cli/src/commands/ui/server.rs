@@ -64,11 +64,12 @@ struct LivePage {
 }
 
 impl UiServer {
-    /// Port 0 selects a free port.
+    /// Listens on loopback. Without `port`, the kernel selects a free one.
     pub(in crate::commands) async fn bind(
         global: &GlobalOptions,
-        port: u16,
+        port: Option<u16>,
     ) -> Result<Self, Failure> {
+        let port = port.unwrap_or(0);
         let failed = |error| {
             Failure::new(format!(
                 "cannot listen on 127.0.0.1:{port}: {error}; choose another --port"
@@ -128,6 +129,7 @@ impl Site {
         if request.method != Method::GET {
             return StatusCode::METHOD_NOT_ALLOWED.into_response();
         }
+
         let query = Query::parse(request.uri.query().unwrap_or_default());
         // Comparing hashes keeps the timing independent of the token.
         let has_token = Sha256::digest(header(TOKEN_HEADER)) == Sha256::digest(&self.token);
@@ -251,15 +253,17 @@ fn is_unavailable(failure: &Failure) -> bool {
 /// Replaces all data, so that nothing stale looks current.
 fn error_page(failure: &Failure) -> Page {
     let (title, advice) = match failure.grpc_code() {
-        _ if is_unavailable(failure) => (
-            "The managers do not answer",
-            "Nothing is shown, because it could be out of date. This page keeps trying.",
-        ),
         Some(Code::PermissionDenied) => {
             ("Your context may not see this", "This page has its rights.")
         }
         Some(Code::Unimplemented) => ("This manager is too old", "Upgrade the managers to 0.3."),
-        _ => ("Not found", "It may have been removed, or be outside your scope."),
+        Some(Code::NotFound | Code::InvalidArgument) => {
+            ("Not found", "It may have been removed, or be outside your scope.")
+        }
+        _ => (
+            "The managers do not answer",
+            "Nothing is shown, because it could be out of date. This page keeps trying.",
+        ),
     };
     // Show only the cause, because a page makes no change whose outcome could be in doubt.
     let message = failure.cause();
