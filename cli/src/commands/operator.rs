@@ -25,6 +25,8 @@ use keyhole_terminal::text::{natural, time};
 use keyhole_terminal::value;
 use keyhole_wire::tls::certificate::key_and_csr;
 
+use crate::commands::min_level;
+
 static COLUMNS: Columns = Columns {
     headings: &[
         ("ID", "ID"),
@@ -223,7 +225,7 @@ async fn create_for_pods(
     request: v1::CreateOperatorRequest,
     console: &mut Console,
 ) -> Result<(), Failure> {
-    manager.require_level(3, "--pods").await?;
+    manager.require_level(min_level::POD_OPERATORS, "--pods").await?;
     let name = request.name.clone();
     let created = manager.api.create_operator(request).await.map_err(about(&name))?;
     console.line(&created.into_inner().operator.unwrap_or_default().id)

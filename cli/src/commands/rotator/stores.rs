@@ -19,6 +19,7 @@ use tonic::{Code, Status};
 
 use super::cluster::{REPORT_INTERVAL, RotatorClient};
 use crate::commands::manager::sandbox::is_unsandboxed;
+use crate::commands::min_level;
 
 async fn send(manager: &mut ManagerClient, step: Step) -> Result<v1::FollowStoreReply, Status> {
     match manager.api.follow_store(v1::FollowStoreRequest { step: Some(step) }).await {
@@ -37,7 +38,8 @@ impl StoreManagers for RotatorClient {
 
     async fn can_batch(&self) -> Result<bool, ManagerError> {
         self.call(async |manager| {
-            Ok(manager.seal_recipient().await.map_err(unavailable)?.level >= 3)
+            Ok(manager.seal_recipient().await.map_err(unavailable)?.level
+                >= min_level::BATCHED_STORE_WRITES)
         })
         .await
     }
@@ -55,7 +57,7 @@ impl StoreManagers for RotatorClient {
                     seal(&receiver, SealPurpose::Apply, item_values(item)).map_err(unavailable)?;
             }
             // A manager of 0.3 knows only `Step::Write`.
-            let step = if receiver.level < 3 && writes.len() == 1 {
+            let step = if receiver.level < min_level::BATCHED_STORE_WRITES && writes.len() == 1 {
                 Step::Write(writes.remove(0))
             } else {
                 Step::WriteAll(WriteAll { items: writes })

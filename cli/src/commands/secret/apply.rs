@@ -16,6 +16,7 @@ use tonic::Code;
 use super::canary::CanaryOptions;
 use super::delivery::WaitOptions;
 use super::values;
+use crate::commands::min_level;
 
 /// Arguments of `keyhole secret apply`.
 #[derive(Debug, Args)]
@@ -81,7 +82,7 @@ impl SecretApplyArgs {
         let mut manager = ManagerClient::connect(global).await?;
         if self.dry_run {
             // A manager before 0.3 would commit the change.
-            manager.require_level(2, "--dry-run").await?;
+            manager.require_level(min_level::DRY_RUNS, "--dry-run").await?;
         }
         let request = v1::ApplySecretsRequest {
             labels,

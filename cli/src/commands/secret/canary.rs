@@ -25,6 +25,7 @@ use keyhole_terminal::failure::Failure;
 use self::judge::{Assessment, Judge};
 use super::delivery::WaitOptions;
 use super::values;
+use crate::commands::min_level;
 
 const DEFAULT_SOAK_TIME: Duration = Duration::from_secs(30);
 const POLL_INTERVAL: Duration = Duration::from_millis(200);
@@ -78,7 +79,7 @@ impl CanaryOptions {
             return Ok(None);
         }
         // An older manager would give the value to all tasks.
-        manager.require_level(2, "--canary").await?;
+        manager.require_level(min_level::CANARIES, "--canary").await?;
         Ok(Some(v1::TrialRequest { tasks: self.canary_task.clone() }))
     }
 

@@ -9,6 +9,8 @@ use keyhole_proto::v1::rollback_secrets_request::Item;
 use keyhole_terminal::console::Console;
 use keyhole_terminal::failure::Failure;
 
+use crate::commands::min_level;
+
 /// Arguments of `keyhole secret rollback`.
 #[derive(Debug, Args)]
 pub(crate) struct SecretRollbackArgs {
@@ -59,7 +61,9 @@ impl SecretRollbackArgs {
             };
             vec![manager.api.rollback_secret(request).await.map_err(about(secret))?.into_inner()]
         } else {
-            manager.require_level(3, "a rollback of several secrets").await?;
+            manager
+                .require_level(min_level::MULTI_SECRET_ROLLBACKS, "a rollback of several secrets")
+                .await?;
             let request = v1::RollbackSecretsRequest { items, force };
             manager.api.rollback_secrets(request).await?.into_inner().secrets
         };
@@ -106,7 +110,7 @@ impl SecretUpdateArgs {
         let label_add = labels::to_map(&self.label_add)?;
         let mut manager = ManagerClient::connect(global).await?;
         if self.origin_rm {
-            manager.require_level(2, "--origin-rm").await?;
+            manager.require_level(min_level::EXTERNAL_STORES, "--origin-rm").await?;
         }
         let name = self.secret;
         let request = v1::UpdateSecretRequest {

@@ -13,6 +13,7 @@ use keyhole_terminal::prompt::confirm;
 
 use super::file::{self, ServiceFile};
 use super::file_loss_warning;
+use crate::commands::min_level;
 use crate::commands::secret::WaitOptions;
 
 /// All changes are committed in one Raft entry.
@@ -55,9 +56,11 @@ impl ServiceApplyArgs {
         let ServiceFile { name, services, lines } = self.read()?;
         let owner = name.unwrap_or_default();
         let mut manager = ManagerClient::connect(global).await?;
-        manager.require_level(2, "a file of services").await?;
+        manager.require_level(min_level::SERVICE_FILES, "a file of services").await?;
         if services.iter().any(|service| service.update.is_some()) {
-            manager.require_level(3, "update-parallelism or update-monitor").await?;
+            manager
+                .require_level(min_level::ROLLOUT_SETTINGS, "update-parallelism or update-monitor")
+                .await?;
         }
         let request =
             v1::ApplyServicesRequest { services, owner, prune: self.prune, dry_run: self.dry_run };
