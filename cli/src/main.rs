@@ -239,10 +239,10 @@ fn dispatch(cli: Cli, console: &mut Console) -> Result<(), Failure> {
     // Serve the connection to the manager on a second thread. A prompt, or a slow reader of the
     // output, can block the main thread for a long time. Without the second thread, the manager
     // would get no answer to a keepalive, and would close the connection.
-    // Brief commands block only before and after their requests, and save that thread's time.
-    let is_brief = matches!(&command, Command::Secret(secret) if secret.is_one_shot());
+    // One-shot commands block only before and after their requests, and save that thread's time.
+    let is_one_shot = matches!(&command, Command::Secret(secret) if secret.is_one_shot());
     let mut builder =
-        if is_brief { Builder::new_current_thread() } else { Builder::new_multi_thread() };
+        if is_one_shot { Builder::new_current_thread() } else { Builder::new_multi_thread() };
     let runtime = builder
         .worker_threads(1)
         .enable_all()

@@ -196,17 +196,17 @@ fn find_program(program: &Path) -> Result<PathBuf, Failure> {
         };
     }
     let path = std::env::var_os("PATH").unwrap_or_else(|| "/usr/bin:/bin".into());
-    let mut refused = None;
+    let mut first_error = None;
     for dir in std::env::split_paths(&path) {
         let file = dir.join(program);
         match check_executable(&file) {
             Ok(()) => return Ok(file),
             Err(error) if error.kind() == io::ErrorKind::NotFound => {}
             Err(error) if error.kind() == io::ErrorKind::NotADirectory => {}
-            Err(error) => refused = refused.or(Some((file, error))),
+            Err(error) => first_error = first_error.or(Some((file, error))),
         }
     }
-    match refused {
+    match first_error {
         Some((file, error)) => Err(cannot_start(&file, &error)),
         None => Err(Failure::command_not_found(format!(
             "{}: command not found in PATH",

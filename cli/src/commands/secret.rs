@@ -203,9 +203,9 @@ impl SecretCreateArgs {
         };
         let value = self.value.read(console, name.as_str(), &file)?;
         let mut manager = ManagerClient::connect(global).await?;
-        let receiver = manager.seal_recipient().await?;
+        let recipient = manager.seal_recipient().await?;
         let request = v1::CreateSecretRequest {
-            value: Some(receiver.seal(SealPurpose::Create, name.as_str(), &value)?),
+            value: Some(recipient.seal(SealPurpose::Create, name.as_str(), &value)?),
             name: self.name,
             labels,
             expires_at,

@@ -148,9 +148,9 @@ impl Report {
             .iter()
             .filter(|problem| !has_kind(problem, &[ProblemKind::NotShown]))
             .collect();
-        let screen = |shown: usize| {
+        let screen = |limit: usize| {
             let kinds = listed.chunk_by(|one, next| one.heading == next.heading);
-            let rows: Vec<Row> = kinds.flat_map(|problems| rows(problems, shown)).collect();
+            let rows: Vec<Row> = kinds.flat_map(|problems| rows(problems, limit)).collect();
             wrap("", &self.summary(now), 2) + &table(&rows)
         };
         let fitting =
@@ -197,11 +197,11 @@ impl Report {
     /// Managers come first, then the most recently disconnected. A machine with a manager and a node
     /// is listed once.
     fn offline(&self) -> Vec<OfflineMachine> {
-        let mut all = BTreeMap::<&str, OfflineMachine>::new();
+        let mut machines = BTreeMap::<&str, OfflineMachine>::new();
         for problem in self.with_kinds(&[ProblemKind::ManagerUnreachable, ProblemKind::NodeOffline])
         {
             let is_manager = has_kind(problem, &[ProblemKind::ManagerUnreachable]);
-            let machine = all.entry(&problem.name).or_insert_with(|| OfflineMachine {
+            let machine = machines.entry(&problem.name).or_insert_with(|| OfflineMachine {
                 hostname: problem.name.clone(),
                 is_manager,
                 since: None,
@@ -210,9 +210,9 @@ impl Report {
                 machine.since = machine.since.max(Some(problem.at));
             }
         }
-        let mut all: Vec<_> = all.into_values().collect();
-        all.sort_by_key(|machine| (!machine.is_manager, std::cmp::Reverse(machine.since)));
-        all
+        let mut machines: Vec<_> = machines.into_values().collect();
+        machines.sort_by_key(|machine| (!machine.is_manager, std::cmp::Reverse(machine.since)));
+        machines
     }
 
     fn datum(&self) -> Datum {
@@ -311,10 +311,10 @@ fn pluralize(number: usize, noun: &str) -> String {
 
 /// The first texts, and how many more there are.
 fn join_truncated(texts: &[String], separator: &str) -> String {
-    let (shown, more) = texts.split_at(texts.len().min(MAX_PER_KIND));
+    let (listed, more) = texts.split_at(texts.len().min(MAX_PER_KIND));
     match more.len() {
-        0 => shown.join(separator),
-        more => format!("{} and {more} more", shown.join(separator)),
+        0 => listed.join(separator),
+        more => format!("{} and {more} more", listed.join(separator)),
     }
 }
 
@@ -328,16 +328,16 @@ struct Row {
 }
 
 /// Rows for the first problems under one heading, and one that says how many more there are.
-fn rows(problems: &[&v1::Problem], shown: usize) -> Vec<Row> {
+fn rows(problems: &[&v1::Problem], limit: usize) -> Vec<Row> {
     let row = |problem: &&v1::Problem| Row {
         heading: printable(&problem.heading),
         name: printable(&problem.name),
         text: printable(&problem.text),
         command: printable(&problem.command),
     };
-    let mut rows: Vec<Row> = problems.iter().take(shown).map(row).collect();
-    if let Some(next) = problems.get(shown) {
-        let text = format!("and {} more", problems.len() - shown);
+    let mut rows: Vec<Row> = problems.iter().take(limit).map(row).collect();
+    if let Some(next) = problems.get(limit) {
+        let text = format!("and {} more", problems.len() - limit);
         let command = "keyhole status --format json".to_owned();
         rows.push(Row { name: String::new(), text, command, ..row(next) });
     }

@@ -80,7 +80,7 @@ fn is_explicit(matches: &ArgMatches, id: &str) -> bool {
 pub(crate) struct LayeredCommand {
     /// The command line with these defaults.
     pub(crate) command: Command,
-    given: Vec<OptionDefault>,
+    defaults: Vec<OptionDefault>,
 }
 
 /// A value from the environment or the file.
@@ -112,12 +112,18 @@ impl LayeredCommand {
         explicit: &[String],
         argv: &[OsString],
     ) -> Result<Self, Failure> {
-        let mut layers =
-            Layers { options, unit: None, explicit, argv, given: Vec::new(), errors: Vec::new() };
+        let mut layers = Layers {
+            options,
+            unit: None,
+            explicit,
+            argv,
+            defaults: Vec::new(),
+            errors: Vec::new(),
+        };
         let table = layers.normalize_keys(&[], options.table.clone());
         let command = layers.layer_command(command, &[], table);
         match layers.errors.into_iter().next() {
-            None => Ok(Self { command, given: layers.given }),
+            None => Ok(Self { command, defaults: layers.defaults }),
             Some(error) => Err(Failure::new(error)),
         }
     }
@@ -139,7 +145,7 @@ impl LayeredCommand {
             unit,
             explicit: &explicit,
             argv: &argv,
-            given: Vec::new(),
+            defaults: Vec::new(),
             errors: Vec::new(),
         };
         let table =
@@ -151,7 +157,7 @@ impl LayeredCommand {
             return Err(Failure::new(error));
         }
 
-        let layered = Self { command, given: layers.given };
+        let layered = Self { command, defaults: layers.defaults };
         let matches = layered.command.clone().try_get_matches_from(&argv);
         matches.and_then(|matches| A::from_arg_matches(&matches)).map_err(|error| {
             let source = layered.source_of(&error).unwrap_or_else(|| path.join(" "));
@@ -174,8 +180,9 @@ impl LayeredCommand {
         };
         let long = text(ContextKind::InvalidArg)?.strip_prefix("--")?.split(' ').next()?;
         let value = text(ContextKind::InvalidValue)?;
-        let found = self.given.iter().find(|given| given.long == long && given.text == value);
-        found.map(|given| given.source.clone())
+        let found =
+            self.defaults.iter().find(|default| default.long == long && default.text == value);
+        found.map(|default| default.source.clone())
     }
 }
 
@@ -187,7 +194,7 @@ struct Layers<'a> {
     unit: Option<&'a UnitEnvironment>,
     explicit: &'a [String],
     argv: &'a [OsString],
-    given: Vec<OptionDefault>,
+    defaults: Vec<OptionDefault>,
     errors: Vec<String>,
 }
 
@@ -198,7 +205,11 @@ impl Layers<'_> {
         for (key, value) in table {
             let key = key.replace('_', "-");
             if normalized.insert(key.clone(), value).is_some() {
-                self.record_error(path, &key, &format!("{key:?}{} is set twice", in_table(path)));
+                self.record_error(
+                    path,
+                    &key,
+                    &format!("{key:?}{} is set twice", table_suffix(path)),
+                );
             }
         }
         normalized
@@ -209,10 +220,10 @@ impl Layers<'_> {
     }
 
     fn layer_command(&mut self, command: Command, path: &[String], mut options: Table) -> Command {
-        let known = keys(&command);
+        let valid_keys = keys(&command);
         let overridden = self.overridden_options(&command);
         let command = command.mut_args(|arg| {
-            let long = arg.get_long().filter(|long| in_file(&arg, long));
+            let long = arg.get_long().filter(|long| is_allowed_in_file(&arg, long));
             // The key `context` has two meanings. The table `[context.ls]` has options for a
             // command. The text in `context = 'prod'` is the value of the option `--context`.
             let value = long.and_then(|long| match options.get(long) {
@@ -250,12 +261,13 @@ impl Layers<'_> {
         });
 
         if let Some(key) = options.keys().next() {
-            let advice = match nearest(key, known.iter().map(String::as_str)) {
+            let advice = match nearest(key, valid_keys.iter().map(String::as_str)) {
                 Some(intended) => format!("did you mean {intended:?}?"),
-                None if known.is_empty() => "nothing can be set here".to_owned(),
-                None => format!("known here are {}", known.join(", ")),
+                None if valid_keys.is_empty() => "nothing can be set here".to_owned(),
+                None => format!("known here are {}", valid_keys.join(", ")),
             };
-            let reason = format!("{key:?}{} is not an option or command; {advice}", in_table(path));
+            let reason =
+                format!("{key:?}{} is not an option or command; {advice}", table_suffix(path));
             self.record_error(path, key, &reason);
         }
         command
@@ -371,7 +383,7 @@ impl Layers<'_> {
     }
 
     fn record_default(&mut self, long: &str, text: &str, source: &str) {
-        self.given.push(OptionDefault {
+        self.defaults.push(OptionDefault {
             long: long.to_owned(),
             text: text.to_owned(),
             source: source.to_owned(),
@@ -400,7 +412,7 @@ fn is_option(arg: &Arg) -> bool {
 
 /// Whether the options file can set this option. It cannot set `--config`, because a file cannot
 /// name another file.
-fn in_file(arg: &Arg, long: &str) -> bool {
+fn is_allowed_in_file(arg: &Arg, long: &str) -> bool {
     is_option(arg) && long != "config"
 }
 
@@ -408,25 +420,25 @@ fn in_file(arg: &Arg, long: &str) -> bool {
 fn keys(command: &Command) -> Vec<String> {
     let longs = command.get_arguments().filter_map(|arg| {
         let long = arg.get_long()?;
-        in_file(arg, long).then(|| long.to_owned())
+        is_allowed_in_file(arg, long).then(|| long.to_owned())
     });
-    let subs = command.get_subcommands().filter(|sub| !sub.is_hide_set() && settable(sub));
+    let subs = command.get_subcommands().filter(|sub| !sub.is_hide_set() && has_options(sub));
     longs.chain(subs.map(|sub| sub.get_name().to_owned())).collect()
 }
 
-fn settable(command: &Command) -> bool {
-    command.get_arguments().any(is_option) || command.get_subcommands().any(settable)
+fn has_options(command: &Command) -> bool {
+    command.get_arguments().any(is_option) || command.get_subcommands().any(has_options)
 }
 
 /// A suffix for messages, such as ` in [manager.run]`. Empty for the top level.
-fn in_table(path: &[String]) -> String {
+fn table_suffix(path: &[String]) -> String {
     if path.is_empty() { String::new() } else { format!(" in [{}]", path.join(".")) }
 }
 
 /// The known word that is most similar to the typed word. `None` if no known word is similar
 /// enough.
-fn nearest<'a>(input: &str, known: impl Iterator<Item = &'a str>) -> Option<&'a str> {
-    let (score, best) = known
+fn nearest<'a>(input: &str, valid_keys: impl Iterator<Item = &'a str>) -> Option<&'a str> {
+    let (score, best) = valid_keys
         .map(|word| (strsim::jaro_winkler(input, word), word))
         .max_by(|(a, _), (b, _)| a.total_cmp(b))?;
     (score > SIMILARITY_THRESHOLD).then_some(best)

@@ -57,14 +57,14 @@ impl AuditVerifyArgs {
         // new line after the files were read. If the cluster then named this line, the line would
         // seem to be missing.
         let checkpoints = if self.offline { None } else { Some(fetch_checkpoints(global).await?) };
-        let all = self.files.is_empty();
-        let files = if all {
+        let is_whole_log = self.files.is_empty();
+        let files = if is_whole_log {
             self.source.files()?.into_iter().map(|(_, path)| path).collect()
         } else {
             self.files
         };
         let now = console.now();
-        let mut verifier = Verifier::new(checkpoints, all);
+        let mut verifier = Verifier::new(checkpoints, is_whole_log);
         if self.allow_removed {
             verifier.allow_removal();
         }
@@ -202,9 +202,14 @@ fn format_finding(finding: &Finding) -> String {
     format!("{}:{}: {}", finding.file, finding.line, finding.what)
 }
 
-fn describe_checkpoint(who: &str, newest: &Checkpoint, report: &VerifyReport, now: u64) -> String {
+fn describe_checkpoint(
+    recorder: &str,
+    newest: &Checkpoint,
+    report: &VerifyReport,
+    now: u64,
+) -> String {
     let count = report.matching;
     let line = newest.head.seq;
     let when = time::ago(newest.at, now).to_lowercase();
-    format!("{who} noted {count} of them, last line {line}, {when}")
+    format!("{recorder} noted {count} of them, last line {line}, {when}")
 }

@@ -113,8 +113,8 @@ impl ClusterBackupArgs {
         let mut manager = ManagerClient::connect(global).await?;
         let passphrase = match passphrase {
             Some(passphrase) => {
-                let receiver = manager.seal_recipient().await?;
-                Some(receiver.seal(SealPurpose::Backup, "passphrase", &passphrase)?)
+                let recipient = manager.seal_recipient().await?;
+                Some(recipient.seal(SealPurpose::Backup, "passphrase", &passphrase)?)
             }
             None => None,
         };
@@ -129,7 +129,7 @@ impl ClusterBackupArgs {
             let chunks = manager.api.backup(request).await?.into_inner();
             let first = write_chunks(chunks, &mut io::stdout().lock()).await?;
             sync_stdout()?;
-            confirm(&mut manager, console, &first).await;
+            confirm_stored(&mut manager, console, &first).await;
             return Ok(());
         }
         self.write_file(&mut manager, request, console).await
@@ -153,7 +153,7 @@ impl ClusterBackupArgs {
             file.destination.clone_from(&path);
         }
         file.persist()?;
-        confirm(manager, console, &first).await;
+        confirm_stored(manager, console, &first).await;
 
         if let Some(count) = self.keep {
             backup_series::prune(&self.file, &header, count)?;
@@ -196,7 +196,11 @@ fn sync_stdout() -> Result<(), Failure> {
 }
 
 /// Tells the manager that the backup is stored. Until then, it does not count as the last backup.
-async fn confirm(manager: &mut ManagerClient, console: &mut Console, first: &v1::BackupPart) {
+async fn confirm_stored(
+    manager: &mut ManagerClient,
+    console: &mut Console,
+    first: &v1::BackupPart,
+) {
     let Some(header) = &first.header else { return };
     // An older manager records the backup as soon as it starts.
     if !first.unconfirmed {
@@ -225,7 +229,7 @@ struct AtomicFile {
 
 impl AtomicFile {
     fn create(destination: &Path, overwrite: bool) -> Result<Self, Failure> {
-        let failed = |error: io::Error| file_failure(destination, &error);
+        let to_failure = |error: io::Error| file_failure(destination, &error);
         if destination.metadata().is_ok_and(|metadata| !metadata.is_file()) {
             return Err(Failure::new(format!(
                 "cannot write {}: it is not a regular file; write to standard output (-) and redirect it there",
@@ -233,7 +237,7 @@ impl AtomicFile {
             )));
         }
         if !overwrite && destination.symlink_metadata().is_ok() {
-            return Err(failed(io::ErrorKind::AlreadyExists.into()));
+            return Err(to_failure(io::ErrorKind::AlreadyExists.into()));
         }
         let mut name = destination.file_name().unwrap_or_default().to_owned();
         name.push(format!(".{}.part", std::process::id()));
@@ -246,27 +250,27 @@ impl AtomicFile {
         let (file, is_linked) =
             match options.clone().custom_flags(unnamed).open(parent_dir(destination)) {
                 Ok(file) => (file, false),
-                Err(_) => (options.create_new(true).open(&temp_path).map_err(failed)?, true),
+                Err(_) => (options.create_new(true).open(&temp_path).map_err(to_failure)?, true),
             };
         Ok(Self { file, is_linked, temp_path, destination: destination.to_owned(), overwrite })
     }
 
     fn persist(mut self) -> Result<(), Failure> {
         let destination = self.destination.clone();
-        let failed = |error: io::Error| file_failure(&destination, &error);
-        self.file.sync_all().map_err(failed)?;
+        let to_failure = |error: io::Error| file_failure(&destination, &error);
+        self.file.sync_all().map_err(to_failure)?;
         if !self.is_linked {
             let fd_path = format!("/proc/self/fd/{}", self.file.as_raw_fd());
             linkat(CWD, fd_path, CWD, &self.temp_path, AtFlags::SYMLINK_FOLLOW)
-                .map_err(|error| failed(error.into()))?;
+                .map_err(|error| to_failure(error.into()))?;
             self.is_linked = true;
         }
         if self.overwrite {
-            fs::rename(&self.temp_path, &self.destination).map_err(failed)?;
+            fs::rename(&self.temp_path, &self.destination).map_err(to_failure)?;
         } else {
-            rename_noreplace(&self.temp_path, &self.destination).map_err(failed)?;
+            rename_noreplace(&self.temp_path, &self.destination).map_err(to_failure)?;
         }
-        File::open(parent_dir(&self.destination)).and_then(|dir| dir.sync_all()).map_err(failed)
+        File::open(parent_dir(&self.destination)).and_then(|dir| dir.sync_all()).map_err(to_failure)
     }
 }
 
@@ -445,18 +449,18 @@ fn describe_change(backup: &app::RestoreSummary, secret: &v1::SecretInfo) -> Opt
 /// Reads a passphrase from a file or standard input. Strips a line ending or byte-order mark that
 /// an editor may have added, because they could not be typed at a prompt later.
 fn read_passphrase_line(console: &mut Console, source: &Path) -> Result<SecretBytes, Failure> {
-    let failed = |reason: &dyn std::fmt::Display| {
+    let to_failure = |reason: &dyn std::fmt::Display| {
         Failure::new(format!("cannot use {}: {reason}", source.display()))
     };
     let text = read_passphrase(console, source)?;
-    let line = only_line(text.as_slice()).map_err(|reason| failed(&reason))?;
+    let line = only_line(text.as_slice()).map_err(|reason| to_failure(&reason))?;
     if line.trim() != line {
         console.warn(&format!(
             "the passphrase in {} begins or ends with white space, which is a part of it and has to be typed, too",
             source.display()
         ));
     }
-    let mut passphrase = SecretBytes::zeroed(line.len()).map_err(|e| failed(&e))?;
+    let mut passphrase = SecretBytes::zeroed(line.len()).map_err(|e| to_failure(&e))?;
     passphrase.as_mut_slice().copy_from_slice(line.as_bytes());
     Ok(passphrase)
 }
@@ -469,15 +473,15 @@ fn read_passphrase(console: &mut Console, source: &Path) -> Result<SecretBytes, 
     read_secret(source, "the passphrase", MAX_PASSPHRASE_BYTES)
 }
 
-fn read_secret(source: &Path, what: &str, limit: usize) -> Result<SecretBytes, Failure> {
-    let failed = |error: &dyn std::fmt::Display| {
-        Failure::new(format!("cannot read {what} from {}: {error}", source.display()))
+fn read_secret(source: &Path, description: &str, limit: usize) -> Result<SecretBytes, Failure> {
+    let to_failure = |error: &dyn std::fmt::Display| {
+        Failure::new(format!("cannot read {description} from {}: {error}", source.display()))
     };
     if source.as_os_str() == "-" {
-        return SecretBytes::read_from(io::stdin().as_fd(), limit).map_err(|e| failed(&e));
+        return SecretBytes::read_from(io::stdin().as_fd(), limit).map_err(|e| to_failure(&e));
     }
-    let file = File::open(source).map_err(|e| failed(&e))?;
-    SecretBytes::read_from(file.as_fd(), limit).map_err(|e| failed(&e))
+    let file = File::open(source).map_err(|e| to_failure(&e))?;
+    SecretBytes::read_from(file.as_fd(), limit).map_err(|e| to_failure(&e))
 }
 
 fn prompt_twice(console: &mut Console) -> Result<SecretBytes, Failure> {

@@ -23,7 +23,7 @@ pub(super) fn prune(
     newest: &BackupHeader,
     count: NonZeroUsize,
 ) -> Result<(), Failure> {
-    let failed = |error: io::Error| {
+    let to_failure = |error: io::Error| {
         Failure::new(format!(
             "the backup is complete, but old ones in {} cannot be removed: {error}",
             directory.display()
@@ -32,8 +32,8 @@ pub(super) fn prune(
     let newest_name = file_name(newest)?;
     let prefix = format!("keyhole-{}-", newest.cluster);
     let mut others = Vec::new();
-    for entry in fs::read_dir(directory).map_err(failed)? {
-        let name = entry.map_err(failed)?.file_name().to_string_lossy().into_owned();
+    for entry in fs::read_dir(directory).map_err(to_failure)? {
+        let name = entry.map_err(to_failure)?.file_name().to_string_lossy().into_owned();
         if name.starts_with(&prefix)
             && name.ends_with("Z.age")
             && name.len() == newest_name.len()
@@ -44,7 +44,7 @@ pub(super) fn prune(
     }
     others.sort();
     for name in others.iter().rev().skip(count.get() - 1) {
-        fs::remove_file(directory.join(name)).map_err(failed)?;
+        fs::remove_file(directory.join(name)).map_err(to_failure)?;
     }
     Ok(())
 }

@@ -33,8 +33,8 @@ impl ImportedCa {
     }
 
     /// Encrypts the private key, so that only the receiving manager can read it.
-    pub(super) fn sealed_for(self, receiver: &SealRecipient) -> Result<v1::BroughtCa, Failure> {
-        let key = receiver.seal(SealPurpose::RotateCa, "CA key", &self.key)?;
+    pub(super) fn sealed_for(self, recipient: &SealRecipient) -> Result<v1::BroughtCa, Failure> {
+        let key = recipient.seal(SealPurpose::RotateCa, "CA key", &self.key)?;
         Ok(v1::BroughtCa { certificate: self.certificate.into(), key: Some(key) })
     }
 }

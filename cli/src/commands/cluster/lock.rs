@@ -73,8 +73,8 @@ impl ClusterUnlockArgs {
             return Err(Failure::new("this manager is not locked"));
         }
         let key = prompt_secret(console, "unlock key", MAX_KEY_INPUT_BYTES)?;
-        let receiver = manager.seal_recipient().await?;
-        let key = receiver.seal(SealPurpose::Unlock, "unlock key", &key)?;
+        let recipient = manager.seal_recipient().await?;
+        let key = recipient.seal(SealPurpose::Unlock, "unlock key", &key)?;
         manager.api.unlock(v1::UnlockRequest { key: Some(key) }).await?;
         console.while_waiting("the manager to serve", wait_until_serving(global)).await
     }

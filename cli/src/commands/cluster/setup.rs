@@ -398,9 +398,9 @@ fn read_token(console: &mut Console, role: &str) -> Result<JoinToken, Failure> {
 
 /// A pipe with the token, because the manager and the node read it from a file.
 fn token_pipe(token: &JoinToken) -> Result<PipeReader, Failure> {
-    let failed = |error| Failure::new(format!("cannot pass the token on: {error}"));
-    let (reader, mut writer) = std::io::pipe().map_err(failed)?;
-    writer.write_all(token.reveal().as_bytes()).map_err(failed)?;
+    let to_failure = |error| Failure::new(format!("cannot pass the token on: {error}"));
+    let (reader, mut writer) = std::io::pipe().map_err(to_failure)?;
+    writer.write_all(token.reveal().as_bytes()).map_err(to_failure)?;
     Ok(reader)
 }
 

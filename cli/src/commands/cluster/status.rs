@@ -47,7 +47,7 @@ impl ClusterStatusArgs {
         global: &GlobalOptions,
         console: &mut Console,
     ) -> Result<v1::ClusterInfo, Failure> {
-        let brief = self.check && self.format.is_none();
+        let is_health_only = self.check && self.format.is_none();
         let inspection = InspectFormat::for_single_object(self.format.as_deref(), console.output)?;
         let cluster = if self.wait {
             let ready = async || require_ready(fetch_status(global).await?);
@@ -55,13 +55,13 @@ impl ClusterStatusArgs {
         } else {
             fetch_status(global).await?
         };
-        if brief {
+        if is_health_only {
             console.line(&cluster.health)?;
             return Ok(cluster);
         }
         let now = console.now();
-        let shown = std::slice::from_ref(&cluster);
-        console.print(&inspection.show(shown, datum, |cluster| pretty(cluster, now))?)?;
+        let clusters = std::slice::from_ref(&cluster);
+        console.print(&inspection.show(clusters, datum, |cluster| pretty(cluster, now))?)?;
         Ok(cluster)
     }
 }

@@ -37,9 +37,9 @@ const KILL_INTERVAL: Duration = Duration::from_secs(1);
 const TMPFS_MAGIC: rustix::fs::FsWord = 0x0102_1994;
 const MAX_INSTANCES: u32 = 10_000;
 
-fn failed(action: &str, path: &Path) -> impl FnOnce(io::Error) -> Failure {
-    let what = format!("cannot {action} {}", path.display());
-    move |error| Failure::new(format!("{what}: {error}"))
+fn io_failure(action: &str, path: &Path) -> impl FnOnce(io::Error) -> Failure {
+    let context = format!("cannot {action} {}", path.display());
+    move |error| Failure::new(format!("{context}: {error}"))
 }
 
 /// The shared directory `keyhole-dev`, with one subdirectory for each instance. It is locked while
@@ -65,14 +65,14 @@ impl BaseDir {
         loop {
             match make_dir(&path) {
                 Err(error) if error.kind() == io::ErrorKind::AlreadyExists => {}
-                created => created.map_err(failed("make the folder", &path))?,
+                created => created.map_err(io_failure("make the folder", &path))?,
             }
             let lock = match open_dir(&path) {
                 // Another instance has just removed the shared directory, so create it again.
                 Err(error) if error.kind() == io::ErrorKind::NotFound => continue,
-                opened => opened.map_err(failed("open the folder", &path))?,
+                opened => opened.map_err(io_failure("open the folder", &path))?,
             };
-            let metadata = lock.metadata().map_err(failed("look at", &path))?;
+            let metadata = lock.metadata().map_err(io_failure("look at", &path))?;
             if metadata.uid() != rustix::process::geteuid().as_raw() {
                 return Err(Failure::new(format!(
                     "{} does not belong to root, because another user created it; remove it",
@@ -80,8 +80,8 @@ impl BaseDir {
                 )));
             }
             flock(&lock, FlockOperation::LockExclusive)
-                .map_err(|error| failed("lock", &path)(error.into()))?;
-            if fs::symlink_metadata(&path).is_ok_and(|now| is_same_inode(&now, &metadata)) {
+                .map_err(|error| io_failure("lock", &path)(error.into()))?;
+            if fs::symlink_metadata(&path).is_ok_and(|current| is_same_inode(&current, &metadata)) {
                 return Ok(Self { path, _lock: lock });
             }
         }
@@ -90,7 +90,7 @@ impl BaseDir {
     /// Removes what killed `keyhole dev` processes left behind. Returns the errors.
     fn sweep(&self) -> Result<Vec<Failure>, Failure> {
         let mut failures = Vec::new();
-        for entry in fs::read_dir(&self.path).map_err(failed("list", &self.path))?.flatten() {
+        for entry in fs::read_dir(&self.path).map_err(io_failure("list", &self.path))?.flatten() {
             let Ok(lock) = open_dir(&entry.path()) else { continue };
             if flock(&lock, FlockOperation::NonBlockingLockExclusive).is_err() {
                 continue;
@@ -112,11 +112,11 @@ impl BaseDir {
             let dir = self.path.join(number.to_string());
             match make_dir(&dir) {
                 Err(error) if error.kind() == io::ErrorKind::AlreadyExists => continue,
-                made => made.map_err(failed("make the folder", &dir))?,
+                made => made.map_err(io_failure("make the folder", &dir))?,
             }
-            let lock = open_dir(&dir).map_err(failed("open the folder", &dir))?;
+            let lock = open_dir(&dir).map_err(io_failure("open the folder", &dir))?;
             flock(&lock, FlockOperation::NonBlockingLockExclusive)
-                .map_err(|error| failed("lock", &dir)(error.into()))?;
+                .map_err(|error| io_failure("lock", &dir)(error.into()))?;
             let mut claim = Claim { dir, record: Record::default(), _lock: lock };
             let cgroup = cgroups.path().join(format!("keyhole-dev-{number}"));
             match fs::create_dir(&cgroup) {
@@ -131,7 +131,7 @@ impl BaseDir {
                 Err(error) if error.kind() == io::ErrorKind::AlreadyExists => claim.remove_dir()?,
                 Err(error) => {
                     claim.remove_dir()?;
-                    return Err(failed("make the cgroup", &cgroup)(error));
+                    return Err(io_failure("make the cgroup", &cgroup)(error));
                 }
             }
         }
@@ -177,7 +177,9 @@ impl Claim {
         let new = self.dir.join("record.new");
         let text = serde_json::to_vec(&self.record)
             .map_err(|error| Failure::new(format!("--mount: the path is unusable: {error}")))?;
-        fs::write(&new, text).and_then(|()| fs::rename(&new, &path)).map_err(failed("write", &path))
+        fs::write(&new, text)
+            .and_then(|()| fs::rename(&new, &path))
+            .map_err(io_failure("write", &path))
     }
 
     /// Kills the processes in the cgroup. Removes the cgroup, the mount, and the directories that were
@@ -185,8 +187,9 @@ impl Claim {
     fn release_resources(&self) -> Result<(), Failure> {
         if let Some((path, id)) = &self.record.cgroup {
             let root = CgroupRoot::find().map_err(Failure::new)?;
-            if root.id_of(path).is_ok_and(|now| now == CgroupId(*id)) {
-                destroy_cgroup(path).map_err(failed("end all processes of the cgroup", path))?;
+            if root.id_of(path).is_ok_and(|current| current == CgroupId(*id)) {
+                destroy_cgroup(path)
+                    .map_err(io_failure("end all processes of the cgroup", path))?;
             }
         }
         if let Some(mount) = &self.record.mount {
@@ -204,12 +207,12 @@ impl Claim {
     }
 
     fn remove_dir(&self) -> Result<(), Failure> {
-        let mounts = mountinfo::read().map_err(failed("look for mounts in", &self.dir))?;
+        let mounts = mountinfo::read().map_err(io_failure("look for mounts in", &self.dir))?;
         if let Some(inside) = mounts.iter().find(|mount| mount.mount_point.starts_with(&self.dir)) {
             let at = inside.mount_point.display();
             return Err(Failure::new(format!("{at} is still mounted: unmount it")));
         }
-        fs::remove_dir_all(&self.dir).map_err(failed("remove", &self.dir))
+        fs::remove_dir_all(&self.dir).map_err(io_failure("remove", &self.dir))
     }
 }
 
@@ -298,13 +301,13 @@ impl DevEnvironment {
 
     fn populate(&mut self, mount: Option<&Path>) -> Result<(), Failure> {
         for cgroup in [self.daemons_cgroup(), self.tasks_cgroup()] {
-            fs::create_dir(&cgroup).map_err(failed("make the cgroup", &cgroup))?;
+            fs::create_dir(&cgroup).map_err(io_failure("make the cgroup", &cgroup))?;
         }
         let private = self.claim.dir.join("private");
         DirBuilder::new()
             .mode(0o700)
             .create(&private)
-            .map_err(failed("make the folder", &private))?;
+            .map_err(io_failure("make the folder", &private))?;
         if let Some(mount) = mount {
             self.prepare_mount_point(mount)?;
         }
@@ -315,11 +318,12 @@ impl DevEnvironment {
     /// Creates the parents of the mount point; the node creates the mount point itself. Resolves
     /// symlinks, because mountinfo shows canonical paths.
     fn prepare_mount_point(&mut self, requested: &Path) -> Result<(), Failure> {
-        let path = std::path::absolute(requested).map_err(failed("resolve --mount", requested))?;
+        let path =
+            std::path::absolute(requested).map_err(io_failure("resolve --mount", requested))?;
         let (Some(parent), Some(name)) = (path.parent(), path.file_name()) else {
             return Err(Failure::usage(format!("--mount {}: give a folder", requested.display())));
         };
-        let mounts = mountinfo::read().map_err(failed("look for mounts at", &path))?;
+        let mounts = mountinfo::read().map_err(io_failure("look for mounts at", &path))?;
         let exists = |path: &&Path| {
             mounts.iter().any(|mount| mount.mount_point == **path)
                 || fs::symlink_metadata(path).is_ok()
@@ -331,8 +335,8 @@ impl DevEnvironment {
             .recursive(true)
             .mode(0o755)
             .create(parent)
-            .map_err(failed("make the folder", parent))?;
-        let parent = parent.canonicalize().map_err(failed("resolve --mount", parent))?;
+            .map_err(io_failure("make the folder", parent))?;
+        let parent = parent.canonicalize().map_err(io_failure("resolve --mount", parent))?;
         self.mount = parent.join(name);
         Ok(())
     }

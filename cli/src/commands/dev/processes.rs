@@ -202,14 +202,15 @@ impl Daemon {
         env: &DevEnvironment,
         args: Vec<OsString>,
     ) -> Result<Self, Failure> {
-        let failed = |error: io::Error| Failure::new(format!("cannot start the {name}: {error}"));
+        let to_failure =
+            |error: io::Error| Failure::new(format!("cannot start the {name}: {error}"));
         let log = env.private_path(&format!("{name}.log"));
         let file = OpenOptions::new().append(true).create(true).mode(0o600).open(&log);
         let mut command = dev_part(env, &["--cgroup"]);
         command.arg(env.daemons_cgroup()).arg("--").args(args);
         command.current_dir("/").process_group(0);
-        command.stdin(Stdio::null()).stdout(Stdio::null()).stderr(file.map_err(failed)?);
-        Ok(Self { name, child: command.spawn().map_err(failed)?, log })
+        command.stdin(Stdio::null()).stdout(Stdio::null()).stderr(file.map_err(to_failure)?);
+        Ok(Self { name, child: command.spawn().map_err(to_failure)?, log })
     }
 
     async fn wait(&mut self) -> Failure {

@@ -66,17 +66,18 @@ impl UnitSandbox {
         // Drop-ins are read in the order of their names, so those of the operator win.
         let dir = PathBuf::from(format!("/run/systemd/system/{unit}.service.d"));
         let file = dir.join("00-sandbox.conf");
-        let before = fs::read_to_string(&file).unwrap_or_default();
-        let configured = Self::for_unit(unit, before.contains(AS_ROOT)).and_then(|mut sandbox| {
-            if let Some(options) = std::env::var_os("KEYHOLE_CONFIG") {
-                sandbox.check_readable(Path::new(&options))?;
-            }
-            configure(&mut sandbox).map(|()| sandbox.settings)
-        });
+        let old_drop_in = fs::read_to_string(&file).unwrap_or_default();
+        let configured =
+            Self::for_unit(unit, old_drop_in.contains(AS_ROOT)).and_then(|mut sandbox| {
+                if let Some(options) = std::env::var_os("KEYHOLE_CONFIG") {
+                    sandbox.check_readable(Path::new(&options))?;
+                }
+                configure(&mut sandbox).map(|()| sandbox.settings)
+            });
 
         // Only root can write the marker, and it survives a reboot.
         let marker = PathBuf::from(format!("/var/lib/keyhole/.{unit}.sandboxed"));
-        let (settings, marked) = match configured {
+        let (settings, marker_result) = match configured {
             Ok(settings) => (settings, create_marker(&marker)),
             Err(Obstacle::Untrusted(reason)) if marker.exists() => {
                 return Err(Failure::new(format!(
@@ -91,11 +92,11 @@ impl UnitSandbox {
                 (format!("{AS_ROOT}Environment={UNSANDBOXED}=1\n"), remove_if_exists(&marker))
             }
         };
-        marked
+        marker_result
             .map_err(|error| Failure::new(format!("cannot write {}: {error}", marker.display())))?;
 
         let text = if settings.is_empty() { settings } else { format!("[Service]\n{settings}") };
-        if text == before {
+        if text == old_drop_in {
             return Ok(());
         }
         fs::create_dir_all(&dir)
@@ -259,7 +260,7 @@ impl UnitSandbox {
         }
         restore_owner_access(&real).map_err(io_obstacle(&real))?;
 
-        if !self.writable.iter().any(|known| real.starts_with(known)) {
+        if !self.writable.iter().any(|writable| real.starts_with(writable)) {
             self.set(&format!("ReadWritePaths=\"-{text}\""));
             self.writable.push(real);
         }

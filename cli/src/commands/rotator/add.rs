@@ -171,7 +171,7 @@ impl RotatorAddArgs {
         let file = self.files.file.display();
         let parse = |text: &str| {
             config::parse(text)
-                .map(|all| all.secrets)
+                .map(|parsed| parsed.secrets)
                 .map_err(|reason| Failure::new(format!("{file}{reason}")))
         };
         let before = match std::fs::read_to_string(&self.files.file) {

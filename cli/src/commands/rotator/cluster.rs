@@ -73,7 +73,7 @@ impl RotatorClient {
             Some(path) => {
                 let mut context = context(path)?;
                 if is_due {
-                    context = renewed(context, path).await?;
+                    context = renew_and_save(context, path).await?;
                     connection.renew_at = Instant::now() + until_renewal(&context)?;
                 }
                 ManagerClient::connect_to_context(&context).await?
@@ -152,7 +152,7 @@ fn until_renewal(context: &Context) -> Result<Duration, Failure> {
 }
 
 /// Renews and saves the rotator's certificate. If the managers issue none, the old one stays in use.
-async fn renewed(context: Context, path: &Path) -> Result<Context, Failure> {
+async fn renew_and_save(context: Context, path: &Path) -> Result<Context, Failure> {
     match renew_certificate(&context).await {
         Ok((context, _)) => {
             context.bundle.replace(path)?;
@@ -191,8 +191,8 @@ impl Managers for RotatorClient {
     ) -> Result<u64, ManagerError> {
         self.call(async |manager| {
             let unavailable = |failure: Failure| Status::unavailable(failure.to_string());
-            let receiver = manager.seal_recipient().await.map_err(unavailable)?;
-            let value = receiver
+            let recipient = manager.seal_recipient().await.map_err(unavailable)?;
+            let value = recipient
                 .seal(SealPurpose::Rotate, secret.as_str(), &credential.value)
                 .map_err(unavailable)?;
             let step = Deliver {

@@ -50,14 +50,14 @@ impl StoreManagers for RotatorClient {
         items: &[NamedItem],
     ) -> Result<Option<v1::FollowStoreReply>, ManagerError> {
         self.call(async |manager| {
-            let receiver = manager.seal_recipient().await.map_err(unavailable)?;
+            let recipient = manager.seal_recipient().await.map_err(unavailable)?;
             let mut writes = writes.to_vec();
             for (write, item) in writes.iter_mut().zip(items) {
                 write.fields =
-                    seal(&receiver, SealPurpose::Apply, item_values(item)).map_err(unavailable)?;
+                    seal(&recipient, SealPurpose::Apply, item_values(item)).map_err(unavailable)?;
             }
             // A manager of 0.3 knows only `Step::Write`.
-            let step = if receiver.level < min_level::BATCHED_STORE_WRITES && writes.len() == 1 {
+            let step = if recipient.level < min_level::BATCHED_STORE_WRITES && writes.len() == 1 {
                 Step::Write(writes.remove(0))
             } else {
                 Step::WriteAll(WriteAll { items: writes })

@@ -31,9 +31,9 @@ pub(in crate::commands) fn lines(secret: &v1::SecretDelivery) -> Vec<String> {
     let holds = |kind| outdated(task).any(|holder| hold_kind_from_proto(holder) == kind);
     let needs_restart =
         task.is_revoked || holds(HoldKind::InitContainer) || holds(HoldKind::Variable);
-    let now = immediate_action(task, reads, needs_restart);
+    let action = immediate_action(task, reads, needs_restart);
     let mut lines =
-        vec![format!("To update {}:", task_location(task)), format!("  now:     {now}")];
+        vec![format!("To update {}:", task_location(task)), format!("  now:     {action}")];
     if task.is_revoked {
         lines.push(format!(
             "The task no longer gets this secret; see 'keyhole service ps {service}'."

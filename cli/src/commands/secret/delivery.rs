@@ -216,14 +216,14 @@ fn progress_line(progress: &v1::DeliveryProgress) -> String {
     match waiting.as_slice() {
         [] => format!("delivered to {delivered} of {nodes} nodes"),
         waiting => {
-            let shown = waiting
+            let listed = waiting
                 .iter()
                 .take(MAX_LISTED_NODES)
                 .map(String::as_str)
                 .collect::<Vec<_>>()
                 .join(", ");
             let more = if waiting.len() > MAX_LISTED_NODES { ", ..." } else { "" };
-            format!("delivered to {delivered} of {nodes} nodes; waiting for {shown}{more}")
+            format!("delivered to {delivered} of {nodes} nodes; waiting for {listed}{more}")
         }
     }
 }

@@ -168,10 +168,10 @@ impl SecretImportArgs {
             .map_err(|error| Failure::new(format!("{file}, {error}")))?;
 
         let mut values = Vec::new();
-        for env_file::EnvVariable { line, name, value, caveat: doubt } in variables {
-            if let Some(what) = doubt {
+        for env_file::EnvVariable { line, name, value, caveat } in variables {
+            if let Some(caveat) = caveat {
                 walk.warnings.push(format!(
-                    "{file}, line {line}: {name} has {what}, so Compose or python-dotenv may get another value than Keyhole"
+                    "{file}, line {line}: {name} has {caveat}, so Compose or python-dotenv may get another value than Keyhole"
                 ));
             }
             if value.as_slice().starts_with(b"ENC[AES256_GCM,") {
@@ -287,8 +287,8 @@ fn render_applied(items: &[NamedItem], applied: &[AppliedSecret], is_dry_run: bo
         let secrets = items.iter().flat_map(|item| &item.secrets).zip(applied);
         return secrets.map(|((name, _), planned)| planned.preview(name.as_str())).collect();
     }
-    let render_applied: String = applied.iter().map(|secret| format!("{secret}\n")).collect();
-    render_applied + &result_lines(&Vec::from_iter(applied.iter().map(|done| done.secret.clone())))
+    let lines: String = applied.iter().map(|secret| format!("{secret}\n")).collect();
+    lines + &result_lines(&Vec::from_iter(applied.iter().map(|done| done.secret.clone())))
 }
 
 /// Whether other items may succeed after this failure.

@@ -124,16 +124,16 @@ impl PollResult {
     ) -> Result<Self, Failure> {
         let mut result = Self::default();
         // The first of two commands for a certificate and its key cannot wait for a reload.
-        let (halves, others): (Vec<_>, Vec<_>) = rollouts.iter().partition(|rollout| {
+        let (half_changed_pairs, others): (Vec<_>, Vec<_>) = rollouts.iter().partition(|rollout| {
             changed.iter().any(|secret| rollout.changed_half.as_ref() == Some(&secret.id))
         });
         for (secret, mut status) in changed.iter().zip(statuses) {
-            status
-                .tasks
-                .retain(|task| halves.iter().all(|rollout| rollout.service != task.service));
+            status.tasks.retain(|task| {
+                half_changed_pairs.iter().all(|rollout| rollout.service != task.service)
+            });
             result.add_secret(secret, &status)?;
         }
-        for rollout in halves {
+        for rollout in half_changed_pairs {
             result
                 .warnings
                 .push(format!("{}; the file is only delivered", describe_rollout(rollout)));

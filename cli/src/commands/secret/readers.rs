@@ -177,10 +177,11 @@ pub(super) fn users(secret: &v1::SecretDelivery) -> Vec<String> {
 /// Names the first process of a task that has an old version, and counts the others.
 fn describe_old_processes(files: &[&v1::TaskDelivery]) -> Option<String> {
     let file = files.first().filter(|file| file.connected)?;
-    let all = || files.iter().flat_map(|file| outdated(file));
-    let first =
-        all().min_by_key(|holder| (holder.version, hold_kind_from_proto(holder), holder.pid))?;
-    let processes: BTreeMap<u32, u32> = all().map(|holder| (holder.pid, 1 + holder.more)).collect();
+    let old_holders = || files.iter().flat_map(|file| outdated(file));
+    let first = old_holders()
+        .min_by_key(|holder| (holder.version, hold_kind_from_proto(holder), holder.pid))?;
+    let processes: BTreeMap<u32, u32> =
+        old_holders().map(|holder| (holder.pid, 1 + holder.more)).collect();
     let more = match processes.values().sum::<u32>() - 1 {
         0 => String::new(),
         1 => ", and 1 more process is outdated".to_owned(),

@@ -28,24 +28,26 @@ const PAUSE_TIMEOUT: Duration = Duration::from_secs(10);
 /// A running rotator starts the rotation within this time.
 const START_TIMEOUT: Duration = Duration::from_secs(15);
 
-/// Requests new credentials for these secrets. With `now`, the old ones are revoked immediately.
+/// Requests new credentials for these secrets. `revoke_immediately` applies to the old ones.
 pub(super) async fn run(
     names: Vec<String>,
-    now: bool,
+    revoke_immediately: bool,
     wait: &WaitOptions,
     manager: &mut ManagerClient,
     console: &mut Console,
 ) -> Result<(), Failure> {
     let with_canary = secrets_with_canary(manager, &names).await;
-    let request = v1::AskRotationRequest { secrets: names, now };
+    let request = v1::AskRotationRequest { secrets: names, now: revoke_immediately };
     let requested =
         manager.api.ask_rotation(request).await.map_err(|status| match status.code() {
             // If the secret has no source, the file argument is missing. Managers before 0.2 do not
             // support sources.
-            Code::FailedPrecondition | Code::Unimplemented if !now => Failure::usage(format!(
-                "secret file is required: give a file name, or - for standard input ({})",
-                status.message()
-            )),
+            Code::FailedPrecondition | Code::Unimplemented if !revoke_immediately => {
+                Failure::usage(format!(
+                    "secret file is required: give a file name, or - for standard input ({})",
+                    status.message()
+                ))
+            }
             _ => Failure::from(status),
         })?;
     let requested = requested.into_inner().rotations;
@@ -56,7 +58,7 @@ pub(super) async fn run(
     if wait.is_disabled() {
         return Ok(());
     }
-    watch_rotations(requested, now, wait.timeout(), manager, console).await
+    watch_rotations(requested, revoke_immediately, wait.timeout(), manager, console).await
 }
 
 /// Returns the names of those secrets that have a canary version.
@@ -75,14 +77,14 @@ async fn secrets_with_canary(manager: &mut ManagerClient, names: &[String]) -> V
 
 async fn watch_rotations(
     requested: Vec<v1::RotationInfo>,
-    now: bool,
+    revoke_immediately: bool,
     timeout: Option<Duration>,
     manager: &mut ManagerClient,
     console: &mut Console,
 ) -> Result<(), Failure> {
     let mut watches: BTreeMap<String, RotationWatch> = requested
         .into_iter()
-        .map(|rotation| (rotation.secret.clone(), RotationWatch::new(rotation, now)))
+        .map(|rotation| (rotation.secret.clone(), RotationWatch::new(rotation, revoke_immediately)))
         .collect();
     while !watches.is_empty() {
         let rotations =
@@ -104,11 +106,11 @@ async fn watch_rotations(
         if let Some(limit) = timeout
             && watches.values().any(|watch| watch.started.elapsed() >= limit)
         {
-            let left: Vec<&str> = watches.values().map(|watch| watch.name.as_str()).collect();
+            let unfinished: Vec<&str> = watches.values().map(|watch| watch.name.as_str()).collect();
             return Err(Failure::new(format!(
                 "gave up after {} waiting for {}; the rotation continues: see 'keyhole status'",
                 humantime::format_duration(limit),
-                left.join(", ")
+                unfinished.join(", ")
             )));
         }
         sleep(POLL_INTERVAL).await;
@@ -119,7 +121,7 @@ async fn watch_rotations(
 /// Tracks what has been reported about one secret's rotation.
 struct RotationWatch {
     name: String,
-    now: bool,
+    revoke_immediately: bool,
     started: Instant,
     last_node_poll: Instant,
     /// The run before the request.
@@ -136,7 +138,7 @@ struct RotationWatch {
 }
 
 impl RotationWatch {
-    fn new(before: v1::RotationInfo, now: bool) -> Self {
+    fn new(before: v1::RotationInfo, revoke_immediately: bool) -> Self {
         let old = before.credentials.iter().filter(|credential| credential.ended_at == 0);
         Self {
             previous_version: before
@@ -150,7 +152,7 @@ impl RotationWatch {
             run: before.run,
             started: Instant::now(),
             last_node_poll: Instant::now(),
-            now,
+            revoke_immediately,
             new_version: None,
             last_problem: String::new(),
             warned_no_rotator: false,
@@ -173,7 +175,7 @@ impl RotationWatch {
             let status = wait_for_delivery(manager, &rotation.secret, newest.version).await?;
             console.line(&delivery_line(&self.name, newest, &status))?;
             self.new_version = Some(newest.version);
-            if self.now {
+            if self.revoke_immediately {
                 self.locked_out = readers::users(&status);
             }
         }
@@ -202,18 +204,18 @@ impl RotationWatch {
             self.old.keys().copied().filter(|version| !is_valid(rotation, *version)).collect();
         for version in revoked {
             let id = self.old.remove(&version).unwrap_or_default();
-            let took = Duration::from_secs(self.started.elapsed().as_secs().max(1));
-            let took = humantime::format_duration(took);
+            let elapsed = Duration::from_secs(self.started.elapsed().as_secs().max(1));
+            let elapsed = humantime::format_duration(elapsed);
             let stored =
                 rotation.credentials.iter().find(|credential| credential.version == version);
             let warnings = stored.map_or(&[][..], |credential| &credential.warnings);
-            let reason = match (self.now, warnings.is_empty()) {
+            let reason = match (self.revoke_immediately, warnings.is_empty()) {
                 (true, _) => "",
                 (false, true) => ": nobody uses it any more",
                 (false, false) => ": nobody logs in with it any more",
             };
             console
-                .line(&format!("{name}: version {version} ({id}) ended after {took}{reason}"))?;
+                .line(&format!("{name}: version {version} ({id}) ended after {elapsed}{reason}"))?;
             for text in warnings {
                 console.warn(&format!("{name}: version {version} ({id}): {text}"));
             }
@@ -268,10 +270,12 @@ impl RotationWatch {
         let name = &self.name;
         // Before delivery, a failed rollout blocks the rotation only if it keeps the other role busy.
         let is_other_role_busy = self.old.len() > 1 && !rotation.problem.is_empty();
-        if !self.now && (self.new_version.is_some() || is_other_role_busy) {
+        if !self.revoke_immediately && (self.new_version.is_some() || is_other_role_busy) {
             let secret = v1::SecretChanged { id: rotation.secret.clone(), ..Default::default() };
-            let all = rollouts(manager, &[secret]).await?.into_inner().rollouts;
-            if let Some(failed) = all.into_iter().find(|rollout| rollout.phase() == Phase::Failed) {
+            let secret_rollouts = rollouts(manager, &[secret]).await?.into_inner().rollouts;
+            if let Some(failed) =
+                secret_rollouts.into_iter().find(|rollout| rollout.phase() == Phase::Failed)
+            {
                 let reason = format!(
                     "version {} of {name} does not work, so the old credential stays valid",
                     rotation.current

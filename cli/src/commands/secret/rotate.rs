@@ -75,7 +75,7 @@ impl SecretRotateArgs {
         }
         let trial = self.canary.request(&mut manager).await?;
         let items = secrets::seal(&manager.seal_recipient().await?, SealPurpose::Rotate, values)?;
-        let refused = secrets::refusal_for(&items);
+        let explain_refusal = secrets::refusal_for(&items);
         let request = v1::RotateSecretsRequest {
             items,
             trial,
@@ -84,7 +84,8 @@ impl SecretRotateArgs {
             allow_empty: self.value.allow_empty,
         };
 
-        let changed = manager.api.rotate_secrets(request).await.map_err(refused)?.into_inner();
+        let changed =
+            manager.api.rotate_secrets(request).await.map_err(explain_refusal)?.into_inner();
         if self.canary.is_enabled() {
             self.expiry.print_warnings(console, &changed.secrets);
             return self.canary.run(global, manager, &changed.secrets, &self.wait, console).await;

@@ -212,12 +212,13 @@ impl SecretHistoryArgs {
         let mut rows = Vec::new();
         for version in &versions {
             let number = version.version.to_string();
-            let others = [("current", yes_no(version.current)), ("pinned", yes_no(version.pinned))];
+            let properties =
+                [("current", yes_no(version.current)), ("pinned", yes_no(version.pinned))];
             let subject = FilterSubject {
                 id: &number,
                 name: &secret.name,
                 labels: None,
-                properties: &others,
+                properties: &properties,
             };
             if Filter::matches(&self.list.filters, &subject) {
                 rows.push(version_row(version, now));

@@ -103,13 +103,13 @@ impl SecretStatusArgs {
         if self.list.quiet && task.task.is_empty() {
             return false;
         }
-        let others =
+        let properties =
             [("service", task.service.as_str()), ("node", &task.hostname), ("state", state(task))];
         let subject = FilterSubject {
             id: &task.task,
             name: &task.service,
             labels: None,
-            properties: &others,
+            properties: &properties,
         };
         Filter::matches(&self.list.filters, &subject)
     }

@@ -139,8 +139,9 @@ impl ServiceExportArgs {
         console: &mut Console,
     ) -> Result<(), Failure> {
         let mut manager = ManagerClient::connect(global).await?;
-        let all = manager.api.list_services(v1::ListRequest {}).await?.into_inner().services;
-        let mut services = if self.services.is_empty() { all.clone() } else { Vec::new() };
+        let all_services =
+            manager.api.list_services(v1::ListRequest {}).await?.into_inner().services;
+        let mut services = if self.services.is_empty() { all_services.clone() } else { Vec::new() };
         for name in &self.services {
             services.push(
                 manager
@@ -151,6 +152,6 @@ impl ServiceExportArgs {
                     .into_inner(),
             );
         }
-        console.print(&file::write(services, &all).map_err(Failure::new)?)
+        console.print(&file::write(services, &all_services).map_err(Failure::new)?)
     }
 }

@@ -130,7 +130,7 @@ fn parse_service(
 /// has all of that file's services, because `--prune` would remove the others.
 pub(super) fn write(
     services: Vec<v1::ServiceInfo>,
-    all: &[v1::ServiceInfo],
+    all_services: &[v1::ServiceInfo],
 ) -> Result<String, String> {
     let mut form = FileForm::default();
     let mut owners = BTreeSet::new();
@@ -159,7 +159,7 @@ pub(super) fn write(
     if owners.len() == 1
         && let Some(owner) = owners.pop_first().flatten()
     {
-        let owns_others = all
+        let owns_others = all_services
             .iter()
             .filter(|service| !form.services.contains_key(&service.name))
             .flat_map(|service| &service.spec)

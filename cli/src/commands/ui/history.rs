@@ -155,7 +155,7 @@ pub(super) async fn page(ctx: &mut PageContext<'_>) -> Result<Page, Failure> {
 }
 
 fn event_row(event: &Event, now: u64) -> [Markup; 4] {
-    let what = html! {
+    let description = html! {
         @if event.action == "read" {
             (link(ObjectKind::Secret, &event.secret)) " in " (link(ObjectKind::Service, &event.service)) " on " (node_link(&event.node_id, &event.node)) ", "
         }
@@ -166,7 +166,7 @@ fn event_row(event: &Event, now: u64) -> [Markup; 4] {
         html! { time title=(event.time) { (time::day_and_minute(event.at, now)) } },
         action,
         html! { bdi { (event.by) } },
-        what,
+        description,
     ]
 }
 

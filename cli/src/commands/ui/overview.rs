@@ -71,11 +71,11 @@ fn summary(problems: &[v1::Problem], cluster: Option<&v1::ClusterInfo>) -> Marku
 }
 
 fn problem_list(problems: &[v1::Problem]) -> Markup {
-    let shown: Vec<_> = problems.iter().filter(|problem| !is_hidden(problem)).collect();
+    let visible: Vec<_> = problems.iter().filter(|problem| !is_hidden(problem)).collect();
     html! {
-        @if !shown.is_empty() {
+        @if !visible.is_empty() {
             ul.problems {
-                @for problem in shown.iter().take(MAX_ROWS) {
+                @for problem in visible.iter().take(MAX_ROWS) {
                     li {
                         (state(if problem.exit_code == 0 { Tone::Plain } else { Tone::Bad }, &problem.heading.to_lowercase()))
                         div {
@@ -93,7 +93,7 @@ fn problem_list(problems: &[v1::Problem]) -> Markup {
                     }
                 }
             }
-            @if shown.len() > MAX_ROWS { p.quiet { "These are the worst " (MAX_ROWS) " of " (shown.len()) "." } }
+            @if visible.len() > MAX_ROWS { p.quiet { "These are the worst " (MAX_ROWS) " of " (visible.len()) "." } }
         }
     }
 }

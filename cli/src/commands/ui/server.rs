@@ -70,13 +70,13 @@ impl UiServer {
         port: Option<u16>,
     ) -> Result<Self, Failure> {
         let port = port.unwrap_or(0);
-        let failed = |error| {
+        let to_failure = |error| {
             Failure::new(format!(
                 "cannot listen on 127.0.0.1:{port}: {error}; choose another --port"
             ))
         };
-        let listener = TcpListener::bind((Ipv4Addr::LOCALHOST, port)).await.map_err(failed)?;
-        let port = listener.local_addr().map_err(failed)?.port();
+        let listener = TcpListener::bind((Ipv4Addr::LOCALHOST, port)).await.map_err(to_failure)?;
+        let port = listener.local_addr().map_err(to_failure)?.port();
         let mut bytes = [0; 16];
         getrandom::fill(&mut bytes)
             .map_err(|error| Failure::new(format!("cannot make a token: {error}")))?;

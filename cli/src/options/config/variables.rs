@@ -38,7 +38,9 @@ fn similar<'a>(name: &str, known: &'a [String]) -> Option<&'a String> {
 pub(crate) fn intended_variable<'a>(name: &str, known: &'a [String]) -> Option<&'a String> {
     similar(name, known).or_else(|| {
         let option = name.strip_prefix("KEYHOLE_")?;
-        known.iter().find(|known| known.split_once("_RUN_").is_some_and(|(_, own)| own == option))
+        known
+            .iter()
+            .find(|known| known.split_once("_RUN_").is_some_and(|(_, suffix)| suffix == option))
     })
 }
 
