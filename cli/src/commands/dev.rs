@@ -312,7 +312,7 @@ async fn run_task(
     }
 }
 
-/// Never completes without a deadline.
+/// Sleeps until the deadline, or forever if there is none.
 async fn sleep_until(deadline: Option<Instant>) {
     match deadline {
         Some(deadline) => tokio::time::sleep_until(deadline).await,

@@ -37,7 +37,7 @@ impl LauncherArgs {
         console.line(&path.display().to_string())
     }
 
-    /// The rename lets containers start while the file is replaced.
+    /// Writes the launcher atomically, so that containers can start while it is replaced.
     fn write(&self, path: &Path) -> io::Result<()> {
         std::fs::create_dir_all(&self.directory)?;
         let mut file = NamedTempFile::new_in(&self.directory)?;

@@ -144,7 +144,7 @@ impl ManagerCommand {
         console: &mut Console,
     ) -> Result<(), Failure> {
         match self {
-            // `daemon` has already handled this command.
+            // `try_run_daemon` has already handled this command.
             Self::Run(_) => Ok(()),
             Self::Ls(options) => admin::list(&options, global, console).await,
             Self::Promote(managers) => managers.promote(global, console).await,

@@ -245,7 +245,7 @@ async fn renew(global: &GlobalOptions, console: &mut Console) -> Result<(), Fail
 /// certificate expires, in nanoseconds since 1970.
 ///
 /// If the root CA has changed, the certificate is renewed twice. The second request uses a
-/// connection with the new certificate. So the cluster sees that this operator no longer needs the
+/// connection with the new certificate, so the cluster sees that this operator no longer needs the
 /// previous CA.
 pub(super) async fn renew_context(
     global: &GlobalOptions,

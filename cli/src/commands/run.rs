@@ -1,6 +1,6 @@
 //! `keyhole run`: registers a new cgroup as a task, enters this cgroup, and executes the command.
 //!
-//! Invariant: the command replaces this process. So signals, job control and the exit code are the
+//! Invariant: the command replaces this process, so signals, job control and the exit code are the
 //! command's own. The command inherits no descriptors, limits or signal settings of Keyhole.
 
 use std::ffi::OsString;

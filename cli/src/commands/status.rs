@@ -77,7 +77,7 @@ impl StatusArgs {
         if self.check { finish_check(exit, console) } else { exit.map(drop) }
     }
 
-    /// Returns the exit code for `--check`.
+    /// Prints the report, and returns the exit code for `--check`.
     async fn show(&self, global: &GlobalOptions, console: &mut Console) -> Result<u8, Failure> {
         let inspection = InspectFormat::for_single_object(self.format.as_deref(), console.output)?;
         let mut manager = match ManagerClient::connect(global).await {
@@ -97,7 +97,7 @@ impl StatusArgs {
     }
 }
 
-/// Without a manager, this machine's node is all that can be shown.
+/// Prints the status of this machine's node, which is all that is known without a manager.
 async fn show_local_node(global: &GlobalOptions, console: &mut Console) -> Result<(), Failure> {
     if global.host.is_some() || global.context.is_some() {
         return Ok(());
@@ -194,6 +194,8 @@ impl Report {
         }
     }
 
+    /// Returns the machines that are not connected.
+    ///
     /// Managers come first, then the most recently disconnected. A machine with a manager and a node
     /// is listed once.
     fn offline(&self) -> Vec<OfflineMachine> {

@@ -146,7 +146,7 @@ pub(crate) struct SecretAccessArgs {
     options: QueryOptions,
 }
 
-/// An empty name would match everything.
+/// Rejects an empty name, which would match everything.
 fn non_empty_name(text: &str) -> Result<String, &'static str> {
     if text.is_empty() { Err("the name is empty") } else { Ok(text.to_owned()) }
 }
@@ -378,7 +378,7 @@ pub(in crate::commands) fn read_note(read: &v1::AuditRow) -> String {
     notes.join(", ")
 }
 
-/// Such as `1, 2, 5-9`. Version 0 means unknown.
+/// Formats versions as in `1, 2, 5-9`. Version 0 means unknown.
 pub(in crate::commands) fn version_ranges(versions: &[u64]) -> String {
     if versions.is_empty() {
         return "earlier ones".to_owned();

@@ -11,7 +11,8 @@ use keyhole_proto::v1::BackupHeader;
 use keyhole_terminal::failure::Failure;
 use keyhole_terminal::text::time;
 
-/// These names sort by time. They have no colons, which SMB refuses.
+/// Returns the name of a backup's file. The names sort by time, and have no
+/// colons, which SMB refuses.
 pub(super) fn file_name(header: &BackupHeader) -> Result<String, Failure> {
     let cluster: ClusterId = header.cluster.parse().map_err(Failure::new)?;
     Ok(format!("keyhole-{cluster}-{:.19}Z.age", time::rfc3339(header.at)).replace(':', ""))

@@ -40,7 +40,7 @@ impl ImportedCa {
 }
 
 /// Reads a PEM file that has one certificate and nothing else. A file with more PEM blocks may also
-/// have the private key. So the whole file is refused.
+/// have the private key, so the whole file is refused.
 fn read_certificate(source: &Path) -> Result<Vec<u8>, Failure> {
     let file = open(source)?;
     let text = read(source, file.as_fd())?;

@@ -6,7 +6,7 @@
 //! parent dies. For the manager and the node, it also enters their cgroup. Then it executes the
 //! real command.
 //!
-//! The manager and the node each have a log and a process group of their own. So Ctrl-C in the
+//! The manager and the node each have a log and a process group of their own, so Ctrl-C in the
 //! terminal does not reach them.
 
 use std::ffi::OsString;
@@ -217,7 +217,7 @@ impl Daemon {
         let Self { name, child, log } = self;
         let status = match child.wait().await {
             // Such a signal was probably sent to the whole process group of `keyhole dev`. A daemon
-            // that has just started may still be in this group. So the daemon itself did not fail.
+            // that has just started may still be in this group, so the daemon itself did not fail.
             Ok(status) if status.signal().is_some_and(child::is_group_signal) => {
                 return Failure::exited(exit_code(status));
             }

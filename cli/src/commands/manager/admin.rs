@@ -42,7 +42,7 @@ pub(crate) struct ManagerLsArgs {
     timeout: WaitTimeout,
 }
 
-/// Fails if a leader can reach fewer than `needed` voters.
+/// Lists the managers. Fails if a leader can reach fewer than `needed` voters.
 async fn fetch_managers(
     global: &GlobalOptions,
     needed: usize,
@@ -161,7 +161,7 @@ impl ManagerSelection {
     }
 }
 
-/// With autolock, there are no key files to warn about.
+/// Warns that the managers replace their key files. With autolock, they have none.
 pub(crate) fn warn_of_new_key_files(console: &mut Console, cluster: &v1::ClusterInfo) {
     if !cluster.autolock {
         console.warn("each manager replaces its key file, so renew your copies of key files");

@@ -290,7 +290,7 @@ impl UnitSandbox {
         })
     }
 
-    /// Makes `path` a link to `target`, in a directory of the user. So the user can replace the file, but not its
+    /// Makes `path` a link to `target`, in a directory of the user, so that the user can replace the file, but not its
     /// neighbours. A file that is at `path` moves there.
     pub(crate) fn replace_with_symlink(
         &mut self,
@@ -304,6 +304,7 @@ impl UnitSandbox {
     }
 }
 
+/// Moves the file at `path` to `destination`, and makes `path` a symlink to `target`.
 /// `destination` is `target`, resolved relative to the parent of `path`.
 fn move_and_symlink(path: &Path, target: &Path, destination: &Path) -> io::Result<()> {
     let dir = destination.parent().unwrap_or(destination);
@@ -374,6 +375,7 @@ fn follow_root_owned_links(path: &Path) -> PathBuf {
     path
 }
 
+/// Converts an I/O error into an untrusted obstacle.
 /// The user can cause such errors, for example by filling the disk.
 pub(super) fn io_obstacle(path: impl AsRef<Path>) -> impl FnOnce(io::Error) -> Obstacle {
     move |error| Obstacle::Untrusted(format!("cannot give it {}: {error}", path.as_ref().display()))

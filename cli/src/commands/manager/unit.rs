@@ -80,7 +80,8 @@ fn is_tpm_ready() -> bool {
     device.gid() != 0 || Path::new(&record).exists()
 }
 
-/// At boot, the device may be missing, or still belong to root because udev has not applied its rules yet.
+/// Waits until the TPM is usable. At boot, the device may be missing, or still belong to
+/// root because udev has not applied its rules yet.
 fn wait_for_tpm() {
     let deadline = Instant::now() + TPM_TIMEOUT;
     let mut announced = false;
@@ -93,7 +94,7 @@ fn wait_for_tpm() {
     }
 }
 
-/// The socket gets a directory of its own: write access to the directory of the node's sockets would
+/// Gives the socket a directory of its own: write access to the directory of the node's sockets would
 /// allow impersonating the node.
 fn prepare_socket(sandbox: &mut UnitSandbox, config: &ManagerConfig) -> Result<(), Obstacle> {
     if config.socket != ManagerConfig::new("").socket {

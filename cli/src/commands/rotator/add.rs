@@ -128,7 +128,8 @@ impl RotatorAddArgs {
         Ok(())
     }
 
-    /// The programs of an adopted secret need their login until they have the first credential.
+    /// Whether the old role keeps its login. The programs of an adopted secret need
+    /// it until they have the first credential.
     fn keeps_login(&self) -> bool {
         self.keep_login || self.adopt
     }

@@ -97,7 +97,7 @@ pub(super) async fn sync(cluster: &RotatorClient, section: &StoreSection) {
     tokio::join!(sync::sync_loop(cluster, &sources, section, &report), send_reports);
 }
 
-/// Returns whether the check found no problems.
+/// Checks a store's section and prints the findings. Returns whether there were no problems.
 pub(super) async fn check(
     cluster: &RotatorClient,
     section: &StoreSection,

@@ -132,6 +132,7 @@ impl SecretApplyArgs {
     }
 }
 
+/// Creates the secret with a random value.
 /// An existing secret only gets the labels. If two commands race, only one creates the secret.
 async fn generate_if_missing(
     manager: &mut ManagerClient,

@@ -23,7 +23,7 @@ const POLL_INTERVAL: Duration = Duration::from_millis(200);
 const NODE_POLL_INTERVAL: Duration = Duration::from_secs(1);
 /// How long connected nodes may take to confirm a new version.
 const DELIVERY_TIMEOUT: Duration = Duration::from_secs(3);
-/// A rotator has reported twice in this time.
+/// How long to wait before believing that a source is paused. A rotator reports twice in this time.
 const PAUSE_TIMEOUT: Duration = Duration::from_secs(10);
 /// A running rotator starts the rotation within this time.
 const START_TIMEOUT: Duration = Duration::from_secs(15);
@@ -335,6 +335,7 @@ impl RotationWatch {
     }
 }
 
+/// Whether the credential of this version has not been revoked.
 /// A version that is no longer stored has been revoked too.
 fn is_valid(rotation: &v1::RotationInfo, version: u64) -> bool {
     rotation

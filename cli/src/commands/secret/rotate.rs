@@ -99,7 +99,8 @@ impl SecretRotateArgs {
     }
 }
 
-/// The database would not know a generated value.
+/// Returns an error if a rotator creates this secret's values. Such a value is a credential of
+/// another system, such as a database, which would not accept one that is generated here.
 async fn reject_if_rotator_managed(
     manager: &mut ManagerClient,
     secret: &str,

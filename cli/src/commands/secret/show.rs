@@ -127,6 +127,7 @@ pub(super) fn datum(secret: &v1::SecretInfo) -> Datum {
                 ("Driver", Datum::Unused),
                 (
                     "Templating",
+                    // A result is a secret whose value is rendered from a template.
                     if secret.is_result {
                         Datum::Record(vec![("Name", "golang".into())])
                     } else {

@@ -150,6 +150,8 @@ fn last_change(delivery: &v1::SecretDelivery) -> Result<v1::SecretChanged, Failu
     })
 }
 
+/// Returns one entry for each task.
+///
 /// A task may have a secret in several files. The file that is furthest behind represents the task,
 /// and lists the templates of all of them.
 pub(in crate::commands) fn one_per_task(delivery: &v1::SecretDelivery) -> Vec<v1::TaskDelivery> {

@@ -16,7 +16,7 @@ use super::file_loss_warning;
 use crate::commands::min_level;
 use crate::commands::secret::WaitOptions;
 
-/// All changes are committed in one Raft entry.
+/// The size limit of a file, all of whose changes are committed in one Raft entry.
 const MAX_FILE_BYTES: usize = 1 << 20;
 
 /// Arguments of `keyhole service apply`.

@@ -276,6 +276,7 @@ async fn fetch_service(
     Ok(manager.api.inspect_service(object_request(name)).await.map_err(about(name))?.into_inner())
 }
 
+/// Checks that the cluster supports `--pods` and `field=`, if they are used.
 /// A manager before 0.3 would silently ignore these options, and grant more than intended.
 async fn require_level(
     manager: &mut ManagerClient,
@@ -331,7 +332,7 @@ fn has_reads(grants: &[v1::GrantInput]) -> bool {
     grants.iter().any(|grant| !grant.reads.is_empty())
 }
 
-/// A manager before 0.3 silently ignores `reads=`.
+/// Returns an error if `reads=` was not stored. A manager before 0.3 silently ignores it.
 async fn verify_reads_stored(
     manager: &mut ManagerClient,
     changed: &v1::ServiceChanged,

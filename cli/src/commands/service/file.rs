@@ -72,7 +72,7 @@ impl LineIndex {
     }
 }
 
-/// An error begins with its line number.
+/// Parses a file of services. An error begins with its line number.
 pub(super) fn parse(bytes: &[u8]) -> Result<ServiceFile, String> {
     let index = LineIndex::new(bytes);
     let not_utf8 = "this is not UTF-8, but perhaps UTF-16 or Latin-1; save the file as UTF-8";

@@ -23,7 +23,8 @@ pub(super) struct PageContext<'a> {
     pub(super) is_audit_denied: &'a AtomicBool,
 }
 
-/// The browser replaces only the sections that have changed, so the others keep focus and selection.
+/// A rendered page. The browser replaces only the sections that have changed,
+/// so the others keep focus and selection.
 pub(super) struct Page {
     pub(super) title: String,
     pub(super) sections: Vec<Markup>,
@@ -39,7 +40,8 @@ pub(super) enum Tone {
 }
 
 impl PageContext<'_> {
-    /// `None` if the role may not query the audit log. A denial is cached, because each one is audited.
+    /// Queries the audit log. Returns `None` if the role may not do that.
+    /// A denial is cached, because each one is audited.
     pub(super) async fn audit(
         &mut self,
         query: v1::AuditQuestion,
@@ -118,7 +120,7 @@ pub(super) fn link(kind: ObjectKind, name: &str) -> Markup {
     html! { a href=(kind.path(name)) { (name) } }
 }
 
-/// Two nodes can have one name, so the link has the id.
+/// Links to a node by its id, because two nodes can have one name.
 pub(super) fn node_link(id: &str, hostname: &str) -> Markup {
     html! { a href=(ObjectKind::Node.path(id)) { (hostname) } }
 }

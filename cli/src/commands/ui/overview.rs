@@ -14,7 +14,7 @@ use super::route::{ObjectKind, Query};
 use crate::commands::cluster::status::EXIT_UNUSABLE;
 use crate::commands::status;
 
-/// The other nodes are in their list.
+/// The most nodes on this page. The list of nodes has all of them.
 const SHOWN_NODES: usize = 12;
 
 pub(super) async fn page(ctx: &mut PageContext<'_>) -> Result<Page, Failure> {

@@ -31,7 +31,7 @@ use super::{history, lists, objects, overview, secret};
 const TOKEN_HEADER: &str = "x-keyhole-token";
 const CSP: &str = "default-src 'none'; script-src 'self'; style-src 'self'; img-src 'self'; connect-src 'self'; \
                       form-action 'self'; base-uri 'none'; frame-ancestors 'none'";
-/// Querying a large audit log is slow.
+/// How long a page may take to render. Querying a large audit log is slow.
 const RENDER_TIMEOUT: Duration = Duration::from_secs(60);
 /// Stands in for the previous latency at a page's first render.
 const INITIAL_LATENCY: Duration = Duration::from_secs(2);
@@ -159,6 +159,7 @@ impl Site {
         }
     }
 
+    /// Runs `action` with a connection, which is cached in `manager`.
     /// A failure leaves `manager` empty, so that the next call reconnects, perhaps to another manager.
     async fn with_context<T>(
         &self,
@@ -250,7 +251,7 @@ fn is_unavailable(failure: &Failure) -> bool {
     )
 }
 
-/// Replaces all data, so that nothing stale looks current.
+/// Returns the page for a failure. It replaces all data, so that nothing stale looks current.
 fn error_page(failure: &Failure) -> Page {
     let (title, advice) = match failure.grpc_code() {
         Some(Code::PermissionDenied) => {

@@ -65,7 +65,7 @@ pub(super) struct Judge {
     awaiting_health_since: Option<Duration>,
 }
 
-/// Such as `task 6nypk45s3v3u of web on node-2`.
+/// Describes a canary task, as in `task 6nypk45s3v3u of web on node-2`.
 pub(in crate::commands) fn describe_task(canary: &v1::CanaryInfo) -> String {
     let v1::CanaryInfo { task, service, hostname, pod, .. } = canary;
     let service = if service.is_empty() { "a service that you do not see" } else { service };
@@ -181,6 +181,7 @@ impl Judge {
 }
 
 impl Lineage {
+    /// Whether the process belongs to this lineage.
     /// A child that has inherited the value reports the time of its parent's read.
     fn includes(&self, process: &v1::Holder) -> bool {
         self.processes.iter().any(|known| known.pid == process.pid || known.at == process.at)
