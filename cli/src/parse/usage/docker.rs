@@ -86,8 +86,8 @@ const HIDDEN: &str = "...";
 pub(super) fn is_about_containers(option: &str) -> bool {
     FLAGS.contains(&option)
         || is_public(option)
-        || OTHER_PREFIXES.iter().any(|known| {
-            if known.starts_with("--") { option.starts_with(known) } else { option == *known }
+        || OTHER_PREFIXES.iter().any(|prefix| {
+            if prefix.starts_with("--") { option.starts_with(prefix) } else { option == *prefix }
         })
 }
 
@@ -111,8 +111,8 @@ pub(super) fn equivalent_command(argv: &[OsString], verb: &str) -> String {
         let (option, value) = arg.split_once('=').map_or((arg, None), |(o, v)| (o, Some(v)));
         if !arg.starts_with('-') {
             names.push(suggestion.len());
-            let shown = names.len() <= max_names && is_safe_to_echo(arg);
-            suggestion.push(if shown { arg } else { HIDDEN });
+            let can_echo = names.len() <= max_names && is_safe_to_echo(arg);
+            suggestion.push(if can_echo { arg } else { HIDDEN });
         } else if FLAGS.contains(&option) {
             suggestion.push(if value.is_none_or(is_safe_to_echo) { arg } else { option });
         } else if is_public(option) {

@@ -164,22 +164,22 @@ fn command(command_path: &str) -> Command {
 
 fn commands(command_path: &str) -> Vec<String> {
     let command = command(command_path);
-    let shown = command.get_subcommands().filter(|sub| !sub.is_hide_set());
-    shown.map(|sub| sub.get_name().to_owned()).collect()
+    let visible = command.get_subcommands().filter(|sub| !sub.is_hide_set());
+    visible.map(|sub| sub.get_name().to_owned()).collect()
 }
 
 fn options(command_path: &str) -> Vec<String> {
-    let own = command(command_path);
-    let all = Cli::command();
-    let known = own.get_arguments().chain(all.get_arguments());
-    known.filter_map(Arg::get_long).map(|long| format!("--{long}")).collect()
+    let subcommand = command(command_path);
+    let root = Cli::command();
+    let args = subcommand.get_arguments().chain(root.get_arguments());
+    args.filter_map(Arg::get_long).map(|long| format!("--{long}")).collect()
 }
 
 /// Replaces clap's suggestions with the known names that are similar to `typed`.
-fn suggest(error: &mut clap::Error, kind: ContextKind, typed: &str, known: Vec<String>) {
+fn suggest(error: &mut clap::Error, kind: ContextKind, typed: &str, candidates: Vec<String>) {
     error.remove(kind);
     let mut similar: Vec<String> =
-        known.into_iter().filter(|word| is_misspelt(typed, word)).collect();
+        candidates.into_iter().filter(|word| is_misspelt(typed, word)).collect();
     similar.dedup();
     if similar.len() > 1 {
         error.insert(kind, ContextValue::Strings(similar));
