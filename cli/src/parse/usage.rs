@@ -78,7 +78,7 @@ fn looks_like_command(word: &str) -> bool {
 /// Whether the word is written like an option: `-x`, or `--` and lowercase letters.
 fn looks_like_option(word: &str) -> bool {
     let is_name = |name: &str| name.chars().all(|c| c.is_ascii_lowercase() || c == '-');
-    word.strip_prefix("--").is_some_and(is_name) || word.starts_with('-') && word.len() == 2
+    word.strip_prefix("--").is_some_and(is_name) || (word.starts_with('-') && word.len() == 2)
 }
 
 fn single_line(text: &str, hint: Option<String>) -> String {

@@ -38,8 +38,8 @@ impl StoreManagers for RotatorClient {
 
     async fn can_batch(&self) -> Result<bool, ManagerError> {
         self.call(async |manager| {
-            Ok(manager.seal_recipient().await.map_err(unavailable)?.level
-                >= min_level::BATCHED_STORE_WRITES)
+            let recipient = manager.seal_recipient().await.map_err(unavailable)?;
+            Ok(recipient.level >= min_level::BATCHED_STORE_WRITES)
         })
         .await
     }

@@ -83,9 +83,9 @@ impl SecretRotateArgs {
             force: self.force,
             allow_empty: self.value.allow_empty,
         };
-
         let changed =
             manager.api.rotate_secrets(request).await.map_err(explain_refusal)?.into_inner();
+
         if self.canary.is_enabled() {
             self.expiry.print_warnings(console, &changed.secrets);
             return self.canary.run(global, manager, &changed.secrets, &self.wait, console).await;

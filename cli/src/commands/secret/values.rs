@@ -60,10 +60,10 @@ impl ExpiryOption {
         }
         for secret in changed.iter().filter(|secret| secret.expires_at == 0) {
             console.warn(&format!(
-                    "the manager did not note when {0} expires: upgrade it if 'keyhole manager ls' shows a version \
-                     before 0.2, then repeat this with 'keyhole secret apply'",
-                    secret.name
-                ));
+                "the manager did not note when {0} expires: upgrade it if 'keyhole manager ls' shows a version \
+                 before 0.2, then repeat this with 'keyhole secret apply'",
+                secret.name
+            ));
         }
     }
 }

@@ -81,6 +81,8 @@ const OTHER_PREFIXES: [&str; 29] = [
 
 /// Replaces redacted arguments.
 const HIDDEN: &str = "...";
+/// Longer arguments are redacted.
+const MAX_ECHOED_BYTES: usize = 150;
 
 /// Whether this option is about containers.
 pub(super) fn is_about_containers(option: &str) -> bool {
@@ -145,7 +147,7 @@ pub(super) fn equivalent_command(argv: &[OsString], verb: &str) -> String {
 fn is_safe_to_echo(arg: &str) -> bool {
     let without_digest = arg.split("@sha256:").next().unwrap_or_default();
     !arg.is_empty()
-        && arg.len() <= 150
+        && arg.len() <= MAX_ECHOED_BYTES
         && arg.chars().all(|c| c.is_ascii_alphanumeric() || "-_.:/,=+@".contains(c))
         && !without_digest.contains('@')
 }

@@ -99,7 +99,7 @@ pub(super) fn improve(
             }
             // Only `create` has an image after the name of the service.
             let about_containers = docker::is_about_containers(&word)
-                || command_path == "keyhole service create" && !word.starts_with('-');
+                || (command_path == "keyhole service create" && !word.starts_with('-'));
             let has_suggestion = error.get(ContextKind::SuggestedArg).is_some();
             if about_containers && !has_suggestion {
                 docker_service_hint(command_path, argv)
