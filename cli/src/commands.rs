@@ -9,7 +9,6 @@ pub(crate) mod dev;
 pub(crate) mod docker;
 pub(crate) mod launcher;
 pub(crate) mod manager;
-mod min_level;
 pub(crate) mod node;
 pub(crate) mod operator;
 pub(crate) mod rotator;

@@ -12,6 +12,7 @@ pub const PREVIOUS_VERSIONS: u32 = 1;
 pub const CASELESS_HOSTNAMES: u32 = 1;
 /// A full quota allows rotations to values that are not larger.
 pub const ROTATION_OVER_QUOTA: u32 = 1;
+
 /// A version records who wrote it.
 pub const VERSION_AUTHORS: u32 = 2;
 /// A task may be a Kubernetes pod.
@@ -24,6 +25,33 @@ pub const RESTART_ON_ROTATE: u32 = 2;
 pub const KEPT_IMPORTS: u32 = 2;
 /// A value may be empty.
 pub const EMPTY_VALUES: u32 = 2;
+/// A secret may be rendered from a template.
+pub const TEMPLATES: u32 = 2;
+/// A grant may have `field` and `reads`.
+pub const FIELD_GRANTS: u32 = 2;
+/// A constraint may use `in`.
+pub const HOSTNAME_LISTS: u32 = 2;
+/// Running tasks can retain their grants.
+pub const RETAINED_GRANTS: u32 = 2;
+/// Nodes report their reads.
+pub const REPORTED_READS: u32 = 2;
+/// A claim can say that its task is already running.
+pub const RUNNING_CLAIMS: u32 = 2;
+/// The state records each node's newest certificate.
+pub const NODE_CERTIFICATES: u32 = 2;
+/// The state records that a manager token without expiry was shown.
+pub const LASTING_TOKENS: u32 = 2;
+/// A revoked credential keeps its warnings.
+pub const CREDENTIAL_WARNINGS: u32 = 2;
+/// Secrets can be synced from external stores.
+pub const EXTERNAL_STORES: u32 = 2;
+/// A command may carry the login uid of a local operator.
+pub const LOGIN_UID: u32 = 2;
+/// Managers can plan a change without committing it.
+pub const DRY_RUNS: u32 = 2;
+/// One command can apply a file of services.
+pub const SERVICE_FILES: u32 = 2;
+
 /// A pod from the wrong namespace is refused with its own message.
 pub const NAMESPACE_REFUSALS: u32 = 3;
 /// A cancelled canary version does not count as failed.
@@ -44,3 +72,17 @@ pub const REFUSED_STARTS: u32 = 3;
 pub const ROLLOUTS: u32 = 3;
 /// A credential records the rotator run that created it.
 pub const CREDENTIAL_RUNS: u32 = 3;
+/// A Compose project can rotate its database's password.
+pub const COMPOSE_DATABASES: u32 = 3;
+/// The removal of a node records `--force`.
+pub const FORCED_REMOVAL: u32 = 3;
+/// Items have addresses, and a single item can be synced.
+pub const ITEM_ADDRESSES: u32 = 3;
+/// Templates may use `base64decode`, `properties` and `env`.
+pub const EXTENDED_FUNCTIONS: u32 = 3;
+/// Calls between managers may exceed 16 MiB.
+pub const LARGE_MESSAGES: u32 = 3;
+/// One command can sync several items of an external store.
+pub const BATCHED_STORE_WRITES: u32 = 3;
+/// A service account can be an operator.
+pub const POD_OPERATORS: u32 = 3;

@@ -11,8 +11,9 @@ use std::cmp::Reverse;
 use std::collections::{BTreeMap, BTreeSet};
 
 use futures::future::join_all;
+use keyhole_domain::min_level;
 use keyhole_evidence::audit::{
-    Gap, MAX_CHANGES, READS_LEVEL, TOO_MANY_CHANGES, end_of_day, matches_node, start_of_day,
+    Gap, MAX_CHANGES, TOO_MANY_CHANGES, end_of_day, matches_node, start_of_day,
 };
 use keyhole_proto::v1::{self, AuditKind};
 use keyhole_state::{Pattern, Scope};
@@ -210,7 +211,7 @@ async fn silent_node_gaps<A: Action>(
             // none.
             let reason = if !session.connected {
                 "is not connected, and may have reads to report"
-            } else if session.peer.level.max(node.level) < READS_LEVEL {
+            } else if session.peer.level.max(node.level) < min_level::REPORTED_READS {
                 "runs a release before 0.3, which reports no reads"
             } else {
                 continue;

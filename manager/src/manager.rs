@@ -9,7 +9,7 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
 use std::time::Duration;
 
-use keyhole_domain::{ClusterId, NodeId, Revision, Selection, Timestamp};
+use keyhole_domain::{ClusterId, NodeId, Revision, Selection, Timestamp, min_level};
 use keyhole_proto::v1;
 use keyhole_proto::v1::peer_client::PeerClient;
 use keyhole_secmem::Key32;
@@ -50,9 +50,6 @@ const REMOVED_CALLER_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// How long a request that also answers without a quorum waits for the leader.
 const BRIEF_TIMEOUT: Duration = Duration::from_secs(3);
-
-/// The first cluster level at which a command may carry the login uid of a local operator.
-const LOGIN_UID_LEVEL: u32 = 2;
 
 const MAX_CONCURRENT_AUDIT_SCANS: usize = 2;
 
@@ -199,7 +196,7 @@ impl Manager {
     ) -> Result<AppliedCommand, CommandRefusal> {
         let mut actor = by.actor().clone();
         if let Actor::Local { login_uid: login_uid @ Some(_), .. } = &mut actor
-            && self.replica.read(State::level) < LOGIN_UID_LEVEL
+            && self.replica.read(State::level) < min_level::LOGIN_UID
         {
             *login_uid = None;
         }

@@ -3,7 +3,7 @@
 use std::borrow::Borrow;
 use std::fmt;
 
-use keyhole_domain::MAX_REQUEST_BYTES;
+use keyhole_domain::{MAX_REQUEST_BYTES, min_level};
 use keyhole_proto::v1;
 use keyhole_proto::v1::rotate_secrets_request::Item as SealedItem;
 use keyhole_rotator::stores::walk::NamedItem;
@@ -13,9 +13,6 @@ use tonic::Status;
 
 use crate::manager::ManagerClient;
 use crate::seal::{SealPurpose, SealRecipient};
-
-/// The cluster level that templates need.
-const TEMPLATE_LEVEL: u32 = 2;
 
 /// What [`apply`] did to a secret.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -127,7 +124,7 @@ pub async fn apply<V: Borrow<SecretBytes>>(
     request: v1::ApplySecretsRequest,
 ) -> Result<Vec<AppliedSecret>, Failure> {
     if request.template {
-        manager.require_level(TEMPLATE_LEVEL, "a template").await?;
+        manager.require_level(min_level::TEMPLATES, "a template").await?;
     }
     let items = seal(&manager.seal_recipient().await?, SealPurpose::Apply, items)?;
     let to_failure = refusal_for(&items);

@@ -10,7 +10,7 @@ use std::time::Duration;
 
 use keyhole_client::rotator::registration::{LABEL, Registration, SERVICE};
 use keyhole_client::rotator::{OPERATOR_FILE, sections};
-use keyhole_domain::SecretName;
+use keyhole_domain::{SecretName, min_level};
 use keyhole_proto::v1;
 use keyhole_rotator::config;
 use keyhole_rotator::sources::setup::{Dialect, Setup, SetupMode, alternating_role_names};
@@ -26,8 +26,6 @@ use crate::session::DockerSession;
 
 /// The label of the rotator's login that identifies the rotation's owner, as `PROJECT@HOSTNAME`.
 const OWNER_LABEL: &str = "keyhole.rotator.project";
-/// The cluster level that `database` needs.
-const DATABASE_LEVEL: u32 = 3;
 
 /// A secret with `x-keyhole: {database: …}`.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -107,7 +105,7 @@ impl Database {
         LocalRotator::check(&self.secret).await?;
 
         let mut reconciler = Reconciler::connect(session).await?;
-        reconciler.manager.require_level(DATABASE_LEVEL, "'database'").await?;
+        reconciler.manager.require_level(min_level::COMPOSE_DATABASES, "'database'").await?;
         let registration =
             Registration::new(&session.global, &mut reconciler.manager, &self.secret).await?;
 

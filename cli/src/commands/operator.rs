@@ -14,6 +14,7 @@ use keyhole_client::manager::{
     ManagerClient, about, object_request, removed_name, renew_certificate,
 };
 use keyhole_client::options::global::GlobalOptions;
+use keyhole_domain::min_level;
 use keyhole_proto::v1;
 use keyhole_terminal::console::{Console, for_each};
 use keyhole_terminal::failure::Failure;
@@ -24,8 +25,6 @@ use keyhole_terminal::render::listing::{Columns, ListOptions, Listing, cell};
 use keyhole_terminal::text::{natural, time};
 use keyhole_terminal::value;
 use keyhole_wire::tls::certificate::key_and_csr;
-
-use crate::commands::min_level;
 
 static COLUMNS: Columns = Columns {
     headings: &[

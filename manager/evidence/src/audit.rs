@@ -33,9 +33,6 @@ pub use record::{EventDraft, service_changes};
 pub use undo::{GrantChange, TaskCount, Undo};
 pub use value::{SecretRef, Value};
 
-/// Nodes report their reads from this cluster level on.
-pub const READS_LEVEL: u32 = 2;
-
 /// Truncates caller-controlled text, which could otherwise be as long as a whole request.
 pub fn truncate_chars(text: &str, max_chars: usize) -> String {
     let mut prefix: String = text.chars().take(max_chars).collect();

@@ -11,7 +11,7 @@ mod stream;
 use std::sync::Arc;
 use std::time::Duration;
 
-use keyhole_domain::{Pod, Revision, ServiceId, TaskId};
+use keyhole_domain::{Pod, Revision, ServiceId, TaskId, min_level};
 use keyhole_proto::v1;
 use keyhole_state::{Command, LookupIntent, Outcome, Rejection, State};
 use keyhole_wire::format;
@@ -43,12 +43,8 @@ const JOIN_TIMEOUT: Duration = Duration::from_secs(2);
 const IN_FLIGHT: usize = 2;
 /// The longest text that a node may send about a task, in bytes.
 const MAX_TEXT_BYTES: usize = 4096;
-/// The cluster level from which a claim can say that its task is already running.
-const RUNNING_CLAIMS_LEVEL: u32 = 2;
 /// How much of an unknown name an error repeats.
 const MAX_ECHOED_CHARS: usize = 80;
-/// The cluster level from which the state records each node's newest certificate.
-pub(super) const NODE_CERTIFICATES_LEVEL: u32 = 2;
 
 /// The gRPC service `Dispatch`. Its clones share one manager.
 #[derive(Clone)]
@@ -234,7 +230,9 @@ async fn record_certificate(
     let is_renewed = manager.view(by, |state| {
         let Some(stored) = state.nodes().get(&node) else { return false };
         let is_first = issued <= Duration::from_nanos(stored.joined_at.0) + JOIN_TIMEOUT;
-        state.level() >= NODE_CERTIFICATES_LEVEL && stored.certified_since < not_before && !is_first
+        state.level() >= min_level::NODE_CERTIFICATES
+            && stored.certified_since < not_before
+            && !is_first
     });
     if is_renewed {
         manager.propose(by, Command::NoteNodeCertificate { node, not_before }).await?;
@@ -320,7 +318,8 @@ async fn claim(
         node: by.subject().id(),
         cgroup: check_text("cgroup", request.cgroup)?,
         pod,
-        is_running: request.is_running && manager.view(by, State::level) >= RUNNING_CLAIMS_LEVEL,
+        is_running: request.is_running
+            && manager.view(by, State::level) >= min_level::RUNNING_CLAIMS,
         succeeds: request
             .succeeds
             .parse()

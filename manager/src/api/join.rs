@@ -6,7 +6,7 @@ use std::io;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
-use keyhole_domain::NodeId;
+use keyhole_domain::{NodeId, min_level};
 use keyhole_proto::v1;
 use keyhole_state::{Command, Member, Rejection, State, TokenRole};
 use keyhole_wire::format;
@@ -16,7 +16,6 @@ use keyhole_wire::token::JoinToken;
 use tokio::net::TcpStream;
 use tonic::{Request, Response, Status};
 
-use super::dispatch::NODE_CERTIFICATES_LEVEL;
 use crate::authz::{Action, Authorized, act};
 use crate::background::root_ca::wait_for_current_certificate;
 use crate::ca::{CaError, CertificateHolder, ca_number_for_authority, issue, token};
@@ -67,7 +66,7 @@ impl v1::ca_server::Ca for CaApi {
     async fn renew(&self, request: Request<v1::RenewRequest>) -> Reply<v1::Certificate> {
         let mut by = self.0.authorize_or_catch_up::<act::Renew, _>(&request).await?;
         if by.subject().role() == Role::Node
-            && self.0.view(&by, State::level) >= NODE_CERTIFICATES_LEVEL
+            && self.0.view(&by, State::level) >= min_level::NODE_CERTIFICATES
         {
             // A lagging manager would mistake a replaced key for the current one.
             by = self.0.authorize_latest(&request).await?;

@@ -2,7 +2,7 @@
 
 use std::collections::BTreeMap;
 
-use keyhole_domain::SecretName;
+use keyhole_domain::{SecretName, min_level};
 use keyhole_proto::v1;
 
 use super::types::*;
@@ -51,7 +51,8 @@ pub(super) fn plan(
             names.insert(wanted.name.clone(), wanted.name.clone());
             continue;
         }
-        if wanted.kind == (SecretKind::Value { is_empty: true }) && facts.level < EMPTY_VALUE_LEVEL
+        if wanted.kind == (SecretKind::Value { is_empty: true })
+            && facts.level < min_level::EMPTY_VALUES
         {
             return Err(PlanRefusal(format!(
                 "secret {} is empty, which needs cluster level 2: give it a value, or upgrade all managers and type \

@@ -2,7 +2,7 @@
 
 use std::collections::BTreeSet;
 
-use keyhole_domain::{Constraint, Labels, NodeFacts, NodeId, OnRotate, UpdateConfig};
+use keyhole_domain::{Constraint, Labels, NodeFacts, NodeId, OnRotate, UpdateConfig, min_level};
 use keyhole_proto::v1;
 use keyhole_wire::records::{update_config, update_config_record};
 
@@ -85,7 +85,7 @@ fn check_wanted(service: &WantedService, facts: &ClusterFacts) -> Result<(), Pla
     for (index, file) in files.iter().enumerate() {
         // An older manager would ignore the field, and deliver the whole secret.
         let has_options = file.field.is_some() || file.reads.is_some();
-        if has_options && facts.level < FIELD_AND_READS_LEVEL && !facts.is_read_only {
+        if has_options && facts.level < min_level::FIELD_GRANTS && !facts.is_read_only {
             return refuse("field and reads need cluster level 2; raise it with 'keyhole cluster update --level 2'".to_owned());
         }
         if let Err(error) = keyhole_domain::FileMode::new(file.access.mode) {
@@ -177,7 +177,7 @@ fn create(
             ))
         };
         service.wanted.constraints.clear();
-        if facts.level < HOSTNAME_LIST_LEVEL {
+        if facts.level < min_level::HOSTNAME_LISTS {
             steps.push(unrestricted_warning(
                 "a limit to its machines needs cluster level 2; raise it with 'keyhole cluster update --level 2'",
             ));
@@ -257,7 +257,7 @@ fn merge(
 
     // Below this level, these settings are Docker's alone. The first change after the upgrade
     // applies them.
-    if facts.level < UPDATE_CONFIG_LEVEL {
+    if facts.level < min_level::ROLLOUTS {
         record.parallelism = None;
         record.monitor_millis = None;
     }

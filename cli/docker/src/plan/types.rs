@@ -3,6 +3,7 @@
 use std::collections::BTreeMap;
 
 pub(crate) use keyhole_domain::PROJECT_LABEL;
+use keyhole_domain::min_level;
 use keyhole_proto::v1;
 
 use crate::record::{FileAccess, ServiceRecord};
@@ -11,13 +12,6 @@ use crate::record::{FileAccess, ServiceRecord};
 pub(crate) const STACK_LABEL: &str = "com.docker.stack.namespace";
 /// The label of a project's secret with the path of its file. It is empty for a variable.
 pub(crate) const FILE_LABEL: &str = "keyhole.file";
-
-// The cluster levels that features need.
-pub(super) const EMPTY_VALUE_LEVEL: u32 = 2;
-pub(super) const FIELD_AND_READS_LEVEL: u32 = 2;
-pub(super) const HOSTNAME_LIST_LEVEL: u32 = 2;
-const RETAINED_GRANTS_LEVEL: u32 = 2;
-pub(super) const UPDATE_CONFIG_LEVEL: u32 = 3;
 
 /// On whose behalf a command acts.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -131,7 +125,7 @@ pub(crate) struct ClusterFacts {
 impl ClusterFacts {
     /// Whether running containers can keep their grants while the service gets others.
     pub(crate) fn can_retain(&self) -> bool {
-        self.level >= RETAINED_GRANTS_LEVEL && !self.machine.shares_tasks
+        self.level >= min_level::RETAINED_GRANTS && !self.machine.shares_tasks
     }
 }
 

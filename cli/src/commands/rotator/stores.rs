@@ -3,7 +3,7 @@
 use keyhole_client::manager::ManagerClient;
 use keyhole_client::seal::SealPurpose;
 use keyhole_client::secrets::{item_values, seal};
-use keyhole_domain::SectionName;
+use keyhole_domain::{SectionName, min_level};
 use keyhole_proto::v1;
 use keyhole_proto::v1::follow_store_request::{Step, Write, WriteAll};
 use keyhole_rotator::config::StoreSection;
@@ -19,7 +19,6 @@ use tonic::{Code, Status};
 
 use super::cluster::{REPORT_INTERVAL, RotatorClient};
 use crate::commands::manager::sandbox::is_unsandboxed;
-use crate::commands::min_level;
 
 async fn send(manager: &mut ManagerClient, step: Step) -> Result<v1::FollowStoreReply, Status> {
     match manager.api.follow_store(v1::FollowStoreRequest { step: Some(step) }).await {

@@ -6,7 +6,7 @@ use keyhole_client::options::global::GlobalOptions;
 use keyhole_client::options::labels::{self, Label};
 use keyhole_client::seal::SealPurpose;
 use keyhole_client::secrets::{AppliedSecret, SecretChange, apply, result_lines};
-use keyhole_domain::SecretName;
+use keyhole_domain::{SecretName, min_level};
 use keyhole_proto::v1;
 use keyhole_terminal::console::Console;
 use keyhole_terminal::failure::Failure;
@@ -16,7 +16,6 @@ use tonic::Code;
 use super::canary::CanaryOptions;
 use super::delivery::WaitOptions;
 use super::values;
-use crate::commands::min_level;
 
 /// Arguments of `keyhole secret apply`.
 #[derive(Debug, Args)]

@@ -10,7 +10,7 @@ use std::process::Stdio;
 use std::time::Duration;
 
 use clap::{ArgGroup, Args};
-use keyhole_domain::rollback_command;
+use keyhole_domain::{min_level, rollback_command};
 use keyhole_proto::v1;
 use tokio::process::Command;
 use tokio::time::{Instant, sleep, timeout};
@@ -25,7 +25,6 @@ use keyhole_terminal::failure::Failure;
 use self::judge::{Assessment, Judge};
 use super::delivery::WaitOptions;
 use super::values;
-use crate::commands::min_level;
 
 const DEFAULT_SOAK_TIME: Duration = Duration::from_secs(30);
 const POLL_INTERVAL: Duration = Duration::from_millis(200);

@@ -4,12 +4,11 @@ use clap::Args;
 use keyhole_client::manager::{ManagerClient, about};
 use keyhole_client::options::global::GlobalOptions;
 use keyhole_client::options::labels::{self, Label};
+use keyhole_domain::min_level;
 use keyhole_proto::v1;
 use keyhole_proto::v1::rollback_secrets_request::Item;
 use keyhole_terminal::console::Console;
 use keyhole_terminal::failure::Failure;
-
-use crate::commands::min_level;
 
 /// Arguments of `keyhole secret rollback`.
 #[derive(Debug, Args)]
@@ -62,7 +61,7 @@ impl SecretRollbackArgs {
             vec![manager.api.rollback_secret(request).await.map_err(about(secret))?.into_inner()]
         } else {
             manager
-                .require_level(min_level::MULTI_SECRET_ROLLBACKS, "a rollback of several secrets")
+                .require_level(min_level::BATCH_ROLLBACKS, "a rollback of several secrets")
                 .await?;
             let request = v1::RollbackSecretsRequest { items, force };
             manager.api.rollback_secrets(request).await?.into_inner().secrets

@@ -6,6 +6,7 @@ use std::path::{Path, PathBuf};
 use clap::Args;
 use keyhole_client::manager::{ManagerClient, about, object_request};
 use keyhole_client::options::global::GlobalOptions;
+use keyhole_domain::min_level;
 use keyhole_proto::v1;
 use keyhole_terminal::console::Console;
 use keyhole_terminal::failure::Failure;
@@ -13,7 +14,6 @@ use keyhole_terminal::prompt::confirm;
 
 use super::file::{self, ServiceFile};
 use super::file_loss_warning;
-use crate::commands::min_level;
 use crate::commands::secret::WaitOptions;
 
 /// The size limit of a file, all of whose changes are committed in one Raft entry.
@@ -59,7 +59,7 @@ impl ServiceApplyArgs {
         manager.require_level(min_level::SERVICE_FILES, "a file of services").await?;
         if services.iter().any(|service| service.update.is_some()) {
             manager
-                .require_level(min_level::ROLLOUT_SETTINGS, "update-parallelism or update-monitor")
+                .require_level(min_level::ROLLOUTS, "update-parallelism or update-monitor")
                 .await?;
         }
         let request =

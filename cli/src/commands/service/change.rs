@@ -7,13 +7,12 @@ use keyhole_client::manager::{ManagerClient, about, object_request};
 use keyhole_client::options::global::GlobalOptions;
 use keyhole_client::options::labels::{self, Label};
 use keyhole_client::options::update::{UPDATE_OPTIONS, UpdateOptions};
-use keyhole_domain::{GrantSpec, OnRotate, OnRotateError, PodPattern};
+use keyhole_domain::{GrantSpec, OnRotate, OnRotateError, PodPattern, min_level};
 use keyhole_proto::v1;
 use keyhole_terminal::console::Console;
 use keyhole_terminal::failure::Failure;
 
 use super::{parse_constraints, parse_grants};
-use crate::commands::min_level;
 use crate::commands::secret::WaitOptions;
 
 const SPEC_HELP: &str = "NAME, or source=,target=,uid=,gid=,mode=[,field=,version=N,reads=]";
@@ -158,7 +157,7 @@ impl ServiceCreateArgs {
         let mut manager = ManagerClient::connect(global).await?;
         require_level(&mut manager, !request.pods.is_empty(), &request.grants).await?;
         if request.update.is_some() {
-            manager.require_level(min_level::ROLLOUT_SETTINGS, UPDATE_OPTIONS).await?;
+            manager.require_level(min_level::ROLLOUTS, UPDATE_OPTIONS).await?;
         }
         let has_reads = has_reads(&request.grants);
         let created =
@@ -231,7 +230,7 @@ impl ServiceUpdateArgs {
         let has_pods = !(request.pods_add.is_empty() && request.pods_rm.is_empty());
         require_level(&mut manager, has_pods, &request.secret_add).await?;
         if request.update.is_some() {
-            manager.require_level(min_level::ROLLOUT_SETTINGS, UPDATE_OPTIONS).await?;
+            manager.require_level(min_level::ROLLOUTS, UPDATE_OPTIONS).await?;
             let found = fetch_service(&mut manager, &request.service).await?;
             request.update = self.update.applied_to(found.spec.and_then(|spec| spec.update));
         }
@@ -284,7 +283,7 @@ async fn require_level(
     grants: &[v1::GrantInput],
 ) -> Result<(), Failure> {
     if has_pods {
-        manager.require_level(min_level::POD_SERVICES, "--pods").await?;
+        manager.require_level(min_level::PODS, "--pods").await?;
     }
     if grants.iter().any(|grant| grant.field.is_some()) {
         manager.require_level(min_level::FIELD_GRANTS, "field=").await?;

@@ -2,6 +2,7 @@
 //!
 //! Invariant: a line that reports missing lines, or that cannot be parsed, becomes a [`Gap`].
 
+use keyhole_domain::min_level;
 use serde::de::IgnoredAny;
 use serde::{Deserialize, Serialize};
 
@@ -311,7 +312,7 @@ impl OtherLine {
 /// The gap that an event implies for the time before it.
 fn gap_before(event: &Event) -> Option<Gap> {
     let had_old_node = event.facts.changes.iter().any(|change| {
-        matches!(change.what, ChangeKind::NodeUpgraded { from_level } if from_level < super::READS_LEVEL)
+        matches!(change.what, ChangeKind::NodeUpgraded { from_level } if from_level < min_level::REPORTED_READS)
     });
     if event.format == Format::ObjectsOnly {
         return Some(Gap::new(event.at, Missing::All, "ran a release before 0.3"));

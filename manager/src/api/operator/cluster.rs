@@ -3,6 +3,7 @@
 
 use std::collections::BTreeSet;
 
+use keyhole_domain::min_level;
 use keyhole_proto::v1;
 use keyhole_state::{
     ClusterChange, Command, Member, Rejection, State, TokenRole, UnconstrainedPolicy,
@@ -19,9 +20,6 @@ use crate::manager::{CommandRefusal, MAX_PROPOSE_ATTEMPTS, Manager};
 use crate::peer_reports::ClusterSessions;
 use crate::seal::{InputPurpose, input_aad, input_info, open_input};
 use crate::status::{internal, invalid};
-
-/// The cluster level from which the state records that a manager token without expiry was shown.
-const LASTING_TOKENS_LEVEL: u32 = 2;
 
 type Reply<T> = Result<T, Status>;
 
@@ -200,7 +198,7 @@ pub(super) async fn join_token(
     }
     let is_lasting = role == TokenRole::Manager
         && expiry.is_none()
-        && manager.view(by, State::level) >= LASTING_TOKENS_LEVEL;
+        && manager.view(by, State::level) >= min_level::LASTING_TOKENS;
     if is_lasting || !request.rotate {
         manager.propose(by, Command::ShowToken { role, is_lasting }).await?;
     }

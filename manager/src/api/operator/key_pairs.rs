@@ -4,7 +4,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use keyhole_domain::{SecretId, Version};
+use keyhole_domain::{SecretId, Version, min_level};
 use keyhole_secmem::SecretBytes;
 use keyhole_state::plan::key_pairs::{mismatch_record, possible_partners};
 use keyhole_state::{Mismatch, RotateItem, State};
@@ -18,8 +18,6 @@ use crate::manager::Manager;
 
 /// The size of the smallest private key, which is one for Ed25519 in DER.
 const MIN_KEY_BYTES: u64 = 48;
-/// The cluster level from which the state records broken pairs.
-const MISMATCHES_LEVEL: u32 = 3;
 
 /// The secrets of one command that had a certificate or a key.
 pub(super) struct KeyPairs<'a, A: OperatorAction> {
@@ -159,7 +157,7 @@ impl<'a, A: OperatorAction> KeyPairs<'a, A> {
         if certificate != key
             && self.after.get(&certificate) == Some(&PublicKeys::default())
             && !force
-            && self.manager.view(self.by, State::level) >= MISMATCHES_LEVEL
+            && self.manager.view(self.by, State::level) >= min_level::MISMATCHES
         {
             return Err(Status::failed_precondition(format!(
                 "the new value of {} has no certificate, so nothing was changed; check the file, or add --force",

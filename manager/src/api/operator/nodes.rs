@@ -5,7 +5,7 @@
 use std::collections::BTreeSet;
 use std::ops::Bound;
 
-use keyhole_domain::NodeId;
+use keyhole_domain::{NodeId, min_level};
 use keyhole_proto::v1;
 use keyhole_state::plan::labels::edit_labels;
 use keyhole_state::{Availability, Command, LookupIntent, Node, NodeChange, State};
@@ -19,9 +19,6 @@ use crate::labels;
 use crate::manager::{LIST_PAGE_SIZE, Manager};
 use crate::peer_reports::ClusterSessions;
 use crate::status::{invalid, rejected};
-
-/// The cluster level from which the removal of a node records `--force`.
-const FORCED_REMOVAL_LEVEL: u32 = 3;
 
 type Reply<T> = Result<T, Status>;
 
@@ -123,7 +120,7 @@ pub(super) async fn remove(
     // A node reports a task's reads before its exit, so a node with tasks may have unreported reads.
     let has_tasks =
         manager.view(by, |state| state.tasks_of_node(id).any(|task| task.end.is_none()));
-    let is_forced = request.force && manager.view(by, State::level) >= FORCED_REMOVAL_LEVEL;
+    let is_forced = request.force && manager.view(by, State::level) >= min_level::FORCED_REMOVAL;
     let is_in_kubernetes = manager
         .view(by, |state| state.nodes().get(&id).is_some_and(|node| !node.machine.is_empty()));
     manager.propose(by, Command::RemoveNode { id, is_forced }).await?;

@@ -6,7 +6,9 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::fmt::Display;
 
-use keyhole_domain::{MAX_RESULTS_BYTES, ParsedTemplate, Placeholder, SecretId, ValueKey, Version};
+use keyhole_domain::{
+    MAX_RESULTS_BYTES, ParsedTemplate, Placeholder, SecretId, ValueKey, Version, min_level,
+};
 use keyhole_proto::v1;
 use keyhole_render::{
     RenderedTemplate, TemplateRenderError, is_one_terminated_line, render_template,
@@ -25,9 +27,6 @@ use super::{OperatorAction, to_status};
 use crate::authz::Authorized;
 use crate::manager::Manager;
 use crate::status::{internal, rejected};
-
-/// The cluster level from which an unchanged result gets no new version.
-const UNCHANGED_RESULTS_LEVEL: u32 = 3;
 
 /// Why a result was not rendered.
 #[derive(Debug)]
@@ -221,7 +220,7 @@ fn render_all<A: OperatorAction>(
         if value.is_empty() && !current.is_empty() && empty == EmptyValue::Refused {
             refuse_empty_field(&pending)?;
         }
-        if current == value && manager.view(by, State::level) >= UNCHANGED_RESULTS_LEVEL {
+        if current == value && manager.view(by, State::level) >= min_level::UNCHANGED_RESULTS {
             results.push(RenderedResult::Unchanged(pending.key));
             continue;
         }

@@ -5,7 +5,7 @@
 
 use std::collections::BTreeSet;
 
-use keyhole_domain::{SecretId, SecretName, ValueKey, Version};
+use keyhole_domain::{SecretId, SecretName, ValueKey, Version, min_level};
 use keyhole_proto::v1;
 use keyhole_proto::v1::rotate_at_source_request::{Begin, Deliver, End, Ended, Step};
 use keyhole_state::plan::rotator_run::{format_run, parse_run};
@@ -25,9 +25,6 @@ use crate::labels::expiry;
 use crate::manager::{AppliedCommand, CommandRefusal, MAX_PROPOSE_ATTEMPTS, Manager, entropy};
 use crate::seal::{InputOpener, InputPurpose};
 use crate::status::{invalid, rejected};
-
-/// The cluster level from which a revoked credential keeps its warnings.
-const CREDENTIAL_WARNINGS_LEVEL: u32 = 2;
 
 type Reply<T> = Result<T, Status>;
 
@@ -140,7 +137,9 @@ pub(super) async fn step(
         }
         Step::Ended(Ended { version, evidence, mut warnings }) => {
             let version = parse_version(version)?;
-            if !warnings.is_empty() && manager.view(by, State::level) < CREDENTIAL_WARNINGS_LEVEL {
+            if !warnings.is_empty()
+                && manager.view(by, State::level) < min_level::CREDENTIAL_WARNINGS
+            {
                 // A waiting operator sees the problem until the rotator clears it.
                 let problem = std::mem::take(&mut warnings).join("; ");
                 propose_step(manager, by, &name, SourceStep::Failed { problem }).await?;

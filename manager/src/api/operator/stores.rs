@@ -5,7 +5,7 @@ mod write;
 
 use std::collections::BTreeMap;
 
-use keyhole_domain::SectionName;
+use keyhole_domain::{SectionName, min_level};
 use keyhole_proto::v1;
 use keyhole_proto::v1::follow_store_request::Step;
 use keyhole_state::{Rejection, State};
@@ -23,18 +23,16 @@ type Reply<T> = Result<T, Status>;
 const MAX_PROBLEM_CHARS: usize = 1000;
 /// The most warnings and templates that a report keeps.
 const MAX_REPORTED: usize = 5;
-/// The cluster level from which secrets can be synced from external stores.
-const EXTERNAL_STORES_LEVEL: u32 = 2;
 
 pub(super) async fn sync_step(
     manager: &Manager,
     by: &By,
     request: v1::FollowStoreRequest,
 ) -> Reply<v1::FollowStoreReply> {
-    if manager.view(by, State::level) < EXTERNAL_STORES_LEVEL {
+    if manager.view(by, State::level) < min_level::EXTERNAL_STORES {
         return Err(rejected(&Rejection::NeedsLevel {
             what: "an external store".to_owned(),
-            level: EXTERNAL_STORES_LEVEL,
+            level: min_level::EXTERNAL_STORES,
         }));
     }
     let mut reply = v1::FollowStoreReply::default();

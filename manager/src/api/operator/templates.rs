@@ -6,7 +6,9 @@
 
 use std::collections::BTreeMap;
 
-use keyhole_domain::{Labels, ParsedTemplate, Revision, SecretId, SecretName, ValueKey, Version};
+use keyhole_domain::{
+    Labels, ParsedTemplate, Revision, SecretId, SecretName, ValueKey, Version, min_level,
+};
 use keyhole_evidence::audit::Value;
 use keyhole_proto::v1;
 use keyhole_secmem::SecretBytes;
@@ -25,8 +27,6 @@ use crate::manager::{CommandRefusal, MAX_PROPOSE_ATTEMPTS, Manager, entropy};
 use crate::seal::{InputOpener, InputPurpose};
 use crate::status::{internal, invalid, rejected};
 
-/// The cluster level from which templates may use `base64decode`, `properties` and `env`.
-const EXTENDED_FUNCTIONS_LEVEL: u32 = 3;
 /// The log index that a command expects of a secret that does not exist yet.
 const NEW_SECRET_INDEX: u64 = 0;
 
@@ -253,9 +253,12 @@ pub(super) fn new_template<A: OperatorAction>(
     };
     let template = ParsedTemplate::parse(text.as_slice())
         .map_err(|error| invalid(format!("template {name}, {error}")))?;
-    if template.needs_level_3() && manager.view(by, State::level) < EXTENDED_FUNCTIONS_LEVEL {
+    if template.needs_level_3() && manager.view(by, State::level) < min_level::EXTENDED_FUNCTIONS {
         let what = "a template with base64decode, properties or env".to_owned();
-        return Err(rejected(&Rejection::NeedsLevel { what, level: EXTENDED_FUNCTIONS_LEVEL }));
+        return Err(rejected(&Rejection::NeedsLevel {
+            what,
+            level: min_level::EXTENDED_FUNCTIONS,
+        }));
     }
 
     let key = SealingKey::current(manager, by)?;

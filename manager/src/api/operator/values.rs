@@ -5,7 +5,9 @@
 use std::fmt::Display;
 use std::sync::Arc;
 
-use keyhole_domain::{ClusterId, SecretId, ValueKey, ValueLenError, Version, check_value_len};
+use keyhole_domain::{
+    ClusterId, SecretId, ValueKey, ValueLenError, Version, check_value_len, min_level,
+};
 use keyhole_proto::v1;
 use keyhole_secmem::{Key32, SecretBytes};
 use keyhole_state::{Rejection, SealedValue, State};
@@ -17,9 +19,6 @@ use crate::authz::Authorized;
 use crate::manager::Manager;
 use crate::seal::{InputOpener, InputPurpose, input_aad, input_info, open_value, seal_value};
 use crate::status::{internal, invalid, rejected};
-
-/// The cluster level from which a value may be empty.
-const EMPTY_VALUES_LEVEL: u32 = 2;
 
 type Reply<T> = Result<T, Status>;
 
@@ -63,7 +62,7 @@ pub(super) fn open_sent(
         (Ok(()), _) | (Err(ValueLenError::Empty), EmptyValue::Allowed) => Ok(opened),
         (Err(ValueLenError::Empty), EmptyValue::NeedsLevel) => {
             let what = format!("the empty value of secret {name}");
-            Err(rejected(&Rejection::NeedsLevel { what, level: EMPTY_VALUES_LEVEL }))
+            Err(rejected(&Rejection::NeedsLevel { what, level: min_level::EMPTY_VALUES }))
         }
         (Err(error), _) => Err(invalid(format!("secret {name}: {error}"))),
     }
@@ -86,7 +85,7 @@ impl EmptyValue {
     ) -> Self {
         if !allow_empty {
             Self::Refused
-        } else if manager.view(by, State::level) < EMPTY_VALUES_LEVEL {
+        } else if manager.view(by, State::level) < min_level::EMPTY_VALUES {
             Self::NeedsLevel
         } else {
             Self::Allowed

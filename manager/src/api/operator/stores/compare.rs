@@ -1,6 +1,6 @@
 //! Compares the fields of one item with their secrets.
 
-use keyhole_domain::{SecretId, ValueKey, Version};
+use keyhole_domain::{SecretId, ValueKey, Version, min_level};
 use keyhole_proto::v1;
 use keyhole_proto::v1::follow_store_request::Write;
 use keyhole_secmem::SecretBytes;
@@ -17,9 +17,6 @@ use crate::manager::{Manager, entropy};
 use crate::seal::{InputOpener, InputPurpose};
 use crate::status::{invalid, rejected};
 
-/// The cluster level from which items have addresses, and a single item can be synced.
-const ITEM_ADDRESSES_LEVEL: u32 = 3;
-
 /// What has to be written for an item.
 pub(super) struct ComparedItem {
     pub(super) sync: ItemSync,
@@ -34,10 +31,13 @@ pub(super) fn compare(
 ) -> Reply<ComparedItem> {
     let v1::StoreItem { section, store, mut address, name, stamp } =
         request.item.clone().unwrap_or_default();
-    if manager.view(by, State::level) < ITEM_ADDRESSES_LEVEL {
+    if manager.view(by, State::level) < min_level::ITEM_ADDRESSES {
         if name.is_empty() {
             let what = "a sync of a single item".to_owned();
-            return Err(rejected(&Rejection::NeedsLevel { what, level: ITEM_ADDRESSES_LEVEL }));
+            return Err(rejected(&Rejection::NeedsLevel {
+                what,
+                level: min_level::ITEM_ADDRESSES,
+            }));
         }
         address = None;
     }
