@@ -183,6 +183,14 @@ impl Systemd {
         })
     }
 
+    /// Waits until Docker answers, which takes long on a busy disk.
+    pub fn wait_for_docker(&self) {
+        wait::until_started("the engine", || match self.run("docker version") {
+            output if output.code == 0 => Ok(()),
+            output => Err(output.stderr),
+        });
+    }
+
     /// Shuts the machine down, and returns when all its processes have exited.
     pub fn power_off(mut self) {
         self.run("systemctl poweroff");

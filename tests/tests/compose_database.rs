@@ -92,7 +92,7 @@ fn start_engine(systemd: &Systemd) {
     systemd
         .ok("mount --bind /proc/sys/net /proc/sys/net && mount -o remount,bind,rw /proc/sys/net");
     systemd.ok("systemctl start dockerd");
-    systemd.wait_until("the engine", "docker version");
+    systemd.wait_for_docker();
 }
 
 struct Project(Systemd);

@@ -62,7 +62,8 @@ fn prepare_docker(machine: &Systemd) {
 
 /// The machine reaches no registry, so Debian's busybox stands for the image of that name.
 fn provide_image(machine: &Systemd) {
-    machine.wait_until("the engine", "docker import /tmp/test/image.tar busybox");
+    machine.wait_for_docker();
+    machine.ok("docker import /tmp/test/image.tar busybox");
 }
 
 /// Starts a container that reads the secret `pw` continuously.
@@ -119,7 +120,7 @@ fn first_use(distribution: &str) {
     machine.power_off();
     let machine = boot(&test_env, &disk, distribution);
     assert_eq!(machine.ok(FIND_ID), cluster);
-    machine.wait_until("the engine", "docker version");
+    machine.wait_for_docker();
     let run = lines.text.lines().last().unwrap();
     assert_eq!(machine.ok(run), "correct horse");
 

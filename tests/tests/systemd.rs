@@ -56,7 +56,8 @@ KillMode=process
 pub(super) fn start_engine(systemd: &Systemd) {
     busybox(&systemd.dir().join("image"), &[]);
     systemd.ok("systemctl start dockerd");
-    systemd.wait_until("the engine", "docker import /tmp/test/image.tar bb");
+    systemd.wait_for_docker();
+    systemd.ok("docker import /tmp/test/image.tar bb");
 }
 
 const DOCKER_RUN: &str =
@@ -95,7 +96,7 @@ fn an_engine_finds_its_volumes_whether_the_node_runs_or_not() {
     systemd.wait_until("the socket to go", &format!("! ls {PLUGIN}"));
     assert_eq!(state("keyhole-node"), "inactive\n");
     systemd.ok("systemctl start keyhole-plugin.socket dockerd");
-    systemd.wait_until("the engine", "docker version");
+    systemd.wait_for_docker();
     assert_eq!(systemd.ok(DOCKER_RUN), "one");
     assert_eq!(
         systemd.ok("docker volume ls --format '{{.Driver}} {{.Name}}' | grep web"),
