@@ -209,7 +209,7 @@ impl AuditLog {
     }
 
     /// Writes a line for each applied command that has no line yet, and waits for the disk only once.
-    pub fn applied<'r>(&self, records: impl IntoIterator<Item = &'r Event>) {
+    pub fn record_applied<'r>(&self, records: impl IntoIterator<Item = &'r Event>) {
         let mut inner = self.lock();
         let mut lines = Vec::new();
         for record in records {
@@ -246,7 +246,7 @@ impl AuditLog {
 
     /// Called when a snapshot has replaced the changes with the log indexes `from` to `to`. These
     /// changes get no lines of their own. Instead, one line says that a snapshot has replaced them.
-    pub(crate) fn skipped(&self, from: u64, to: u64) {
+    pub(crate) fn record_skipped(&self, from: u64, to: u64) {
         let mut inner = self.lock();
         // Leave out the changes that have a line already. No change from before the snapshot is
         // applied again, so `already_logged` is no longer needed.
@@ -259,12 +259,12 @@ impl AuditLog {
 
     /// Counts a refusal and writes a line about it. If there were too many refusals just now, it is
     /// only counted.
-    pub(crate) fn refused(&self, actor: &Actor, action: &'static str, reason: &str) {
+    pub(crate) fn record_refusal(&self, actor: &Actor, action: &'static str, reason: &str) {
         self.refuse(actor, None, action, reason);
     }
 
-    /// As [`Self::refused`], for a command that another manager forwarded.
-    pub(crate) fn refused_forwarded(
+    /// As [`Self::record_refusal`], for a command that another manager forwarded.
+    pub(crate) fn record_forwarded_refusal(
         &self,
         envelope: &Envelope,
         action: &'static str,
@@ -289,13 +289,13 @@ impl AuditLog {
     }
 
     /// Writes a line about the operator or the program that has unlocked this manager.
-    pub(crate) fn unlocked(&self, by: &Actor, program: Option<&str>) {
+    pub(crate) fn record_unlock(&self, by: &Actor, program: Option<&str>) {
         self.shared.write(self.lock(), [line::unlocked(self.event_actor(by), program)]);
     }
 
     /// Writes a line about an operator who sent the values that these secrets already have. So the
     /// operator now knows these values.
-    pub(crate) fn same_values(&self, by: &Actor, action: &'static str, values: &[Value]) {
+    pub(crate) fn record_same_values(&self, by: &Actor, action: &'static str, values: &[Value]) {
         let lines: Vec<String> = values
             .chunks(SAME_VALUES_PER_LINE)
             .map(|values| line::same_values(self.event_actor(by), action, values))
@@ -305,7 +305,7 @@ impl AuditLog {
 
     /// Writes the last line of a node's audit log, so that nobody can later rewrite the node's file
     /// unnoticed. A node that reports too often gets no line, because it must not fill the disk.
-    pub(crate) fn node_reported(&self, node: NodeId, last: &ChainHead) {
+    pub(crate) fn record_node_head(&self, node: NodeId, last: &ChainHead) {
         let mut inner = self.lock();
         let now = Instant::now();
         let bucket =
@@ -317,7 +317,7 @@ impl AuditLog {
 
     /// Logs the reads that a node reports, and returns whether they were accepted. They must neither
     /// displace the lines of changes nor fill the disk. The node keeps refused reads.
-    pub(crate) fn reads_reported(&self, node: NodeId, reads: &[Read], lost: u64) -> bool {
+    pub(crate) fn try_record_reads(&self, node: NodeId, reads: &[Read], lost: u64) -> bool {
         let mut lines: Vec<String> = reads.iter().map(line::read).collect();
         if lost > 0 {
             lines.push(line::lost_reads(node.as_str(), lost));
@@ -339,12 +339,12 @@ impl AuditLog {
     }
 
     /// Logs a node that has reconnected without needing a command.
-    pub(crate) fn node_reconnected(&self, node: NodeId, address: &str) {
+    pub(crate) fn record_reconnect(&self, node: NodeId, address: &str) {
         self.shared.write(self.lock(), [line::returned(node.as_str(), address)]);
     }
 
     /// Writes that a node was removed before it could report its last reads.
-    pub(crate) fn reads_lost(&self, node: NodeId) {
+    pub(crate) fn record_lost_reads(&self, node: NodeId) {
         self.shared.write(self.lock(), [line::lost_reads(node.as_str(), 0)]);
     }
 
@@ -365,7 +365,7 @@ impl AuditLog {
 
     /// Writes a line about a backup before its first byte is sent. The audit logs of the other
     /// managers get a line only when the client has stored the backup.
-    pub(crate) fn backup_started(&self, by: &Actor, recipients: &[String]) {
+    pub(crate) fn record_backup_start(&self, by: &Actor, recipients: &[String]) {
         self.shared.write(self.lock(), [line::backup(self.event_actor(by), recipients)]);
     }
 

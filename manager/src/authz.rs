@@ -231,7 +231,7 @@ impl AuthorizationGate {
         match self.replica.read(|state| A::Subject::admit(&caller, state, A::ACT)) {
             Ok(subject) => Ok(Authorized { actor: caller.actor(), subject }),
             Err(denied) => {
-                self.audit.refused(&caller.actor(), A::NAME, &denied.reason);
+                self.audit.record_refusal(&caller.actor(), A::NAME, &denied.reason);
                 Err(match denied.removed_manager {
                     // `removed_status` makes the removed manager stop. So send it only
                     // when Raft no longer counts this manager's vote.

@@ -209,7 +209,7 @@ impl Manager {
             && let Err(refusal) =
                 self.replica.read_latest(permitted).await.map_err(CommandRefusal::Unavailable)?
         {
-            self.audit.refused(&envelope.actor, A::NAME, &refusal.to_string());
+            self.audit.record_refusal(&envelope.actor, A::NAME, &refusal.to_string());
             return Err(CommandRefusal::Rejected(refusal));
         }
         let committed =
@@ -236,7 +236,7 @@ impl Manager {
             .map(|command| Envelope { at, actor: by.actor().clone(), via, command })
             .collect();
         if let Err(refusal) = self.replica.read(|state| state.check_batch(&envelopes)) {
-            self.audit.refused(by.actor(), A::NAME, &refusal.to_string());
+            self.audit.record_refusal(by.actor(), A::NAME, &refusal.to_string());
             return Err(CommandRefusal::Rejected(refusal));
         }
         Ok(envelopes.into_iter().map(|envelope| envelope.command).collect())

@@ -112,7 +112,7 @@ impl v1::dispatch_server::Dispatch for DispatchApi {
                 .as_ref()
                 .try_into()
                 .map_err(|_| invalid("the hash of the audit is not 32 bytes"))?;
-            self.0.audit.node_reported(node, &ChainHead { seq: last.seq, hash });
+            self.0.audit.record_node_head(node, &ChainHead { seq: last.seq, hash });
         }
         self.0.sessions.reported(node, revision);
         let confirms = self.0.view(&by, |state| {
@@ -167,7 +167,7 @@ async fn open_stream(
         Ok(ca::ca_number_for_authority(cluster, by.subject().authority()))
     })?;
     if is_in_sync(manager, &by, &live, last).await? {
-        manager.audit.node_reconnected(node, by.subject().address());
+        manager.audit.record_reconnect(node, by.subject().address());
     } else {
         manager
             .propose(&by, Command::SyncTasks { node, live, seen: Some(last), ca_number })
@@ -213,7 +213,7 @@ fn refuse_old_key(manager: &Manager, by: &Authorized<act::Assignments>) -> Resul
             .is_some_and(|node| node.has_newer_certificate(caller.not_before()))
     });
     if is_old {
-        manager.audit.refused(by.actor(), act::Assignments::NAME, OLD_IDENTITY);
+        manager.audit.record_refusal(by.actor(), act::Assignments::NAME, OLD_IDENTITY);
         return Err(Status::unauthenticated(OLD_IDENTITY));
     }
     Ok(())
@@ -365,7 +365,7 @@ async fn verify_pod(
     }
     let reason =
         format!("pod {pod} runs on {machine_name}, and this node has not joined as that machine");
-    manager.audit.refused(by.actor(), act::ClaimTask::NAME, &reason);
+    manager.audit.record_refusal(by.actor(), act::ClaimTask::NAME, &reason);
     Err(Status::failed_precondition(reason))
 }
 

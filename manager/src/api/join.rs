@@ -82,7 +82,7 @@ impl v1::ca_server::Ca for CaApi {
         if issues_its_own {
             let reason = "a voting manager issues its own certificates, so it cannot renew one of a replaced root CA; if \
                           it was promoted while it was off, demote it, and promote it again when it is back";
-            self.0.audit.refused(by.actor(), act::Renew::NAME, reason);
+            self.0.audit.record_refusal(by.actor(), act::Renew::NAME, reason);
             return Err(Status::permission_denied(reason));
         }
 
@@ -303,7 +303,7 @@ async fn admit_pod(
     request: &v1::JoinRequest,
 ) -> Result<Admission, Status> {
     let refuse = |reason: String| {
-        manager.audit.refused(by.actor(), act::Join::NAME, &reason);
+        manager.audit.record_refusal(by.actor(), act::Join::NAME, &reason);
         Status::permission_denied(reason)
     };
     let holder = api.review_token(&request.token).await.map_err(|error| match error {
@@ -334,7 +334,7 @@ fn check_join_token(
 ) -> Result<TokenRole, Status> {
     let text = zeroize::Zeroizing::new(text);
     let refuse = |reason: &str| {
-        manager.audit.refused(by.actor(), act::Join::NAME, reason);
+        manager.audit.record_refusal(by.actor(), act::Join::NAME, reason);
         Err(Status::permission_denied(reason))
     };
     let token = match JoinToken::parse(&text) {

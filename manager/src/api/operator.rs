@@ -116,7 +116,7 @@ fn audit_scoped_not_found<A: OperatorAction>(
     status: &Status,
 ) {
     if status.code() == Code::NotFound && by.scope().is_limited() {
-        manager.audit.refused(by.actor(), A::NAME, status.message());
+        manager.audit.record_refusal(by.actor(), A::NAME, status.message());
     }
 }
 

@@ -68,7 +68,7 @@ impl PeerApi {
             format!("manager {member} was demoted, so it can neither lead nor ask for votes");
         if promotions.polled_at.is_none_or(|at| at.elapsed() >= POLL_INTERVAL) {
             promotions.polled_at = Some(Instant::now());
-            self.manager.audit.refused(by.actor(), act::Raft::NAME, &reason);
+            self.manager.audit.record_refusal(by.actor(), act::Raft::NAME, &reason);
             tokio::spawn(self.clone().poll_voters(by));
         }
         Err(Status::permission_denied(reason))
@@ -136,7 +136,7 @@ impl v1::peer_server::Peer for PeerApi {
         }
         if let Err(reason) = admit() {
             let refused = reason.to_string();
-            self.manager.audit.refused_forwarded(&envelope, act::Forward::NAME, &refused);
+            self.manager.audit.record_forwarded_refusal(&envelope, act::Forward::NAME, &refused);
             return Ok(Response::new(v1::ProposeReply { index: 0, refused }));
         }
         let command = LogCommand { envelope: Arc::new(envelope), proposal };

@@ -19,7 +19,7 @@ pub(super) async fn log_in(
     request: &v1::LogInRequest,
 ) -> Result<v1::Certificate, Status> {
     let refuse = |reason: String| {
-        manager.audit.refused(by.actor(), act::LogIn::NAME, &reason);
+        manager.audit.record_refusal(by.actor(), act::LogIn::NAME, &reason);
         Status::permission_denied(reason)
     };
     csr_public_key(&request.csr).map_err(invalid)?;

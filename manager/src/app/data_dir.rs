@@ -85,8 +85,8 @@ pub(super) fn open_audit_log(config: &ManagerConfig) -> Result<Arc<AuditLog>, St
 pub(super) fn audit_observer(audit: Arc<AuditLog>) -> LogObserver {
     Arc::new(move |observed| match observed {
         LogEvent::Opened(index) => audit.resume_after(index),
-        LogEvent::Applied(records) => audit.applied(records),
-        LogEvent::Skipped { from, to } => audit.skipped(from, to),
+        LogEvent::Applied(records) => audit.record_applied(records),
+        LogEvent::Skipped { from, to } => audit.record_skipped(from, to),
     })
 }
 

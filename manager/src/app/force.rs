@@ -70,7 +70,7 @@ pub(super) async fn force_new_cluster(
     let command = Command::ForceNewCluster { member: id };
     let envelope = Envelope { at: clock::now(), actor: actor.clone(), via: id, command };
     offline.force_new_cluster(envelope, &member).await?.map_err(|reason| {
-        audit.refused(&actor, "cluster.force-new", &reason.to_string());
+        audit.record_refusal(&actor, "cluster.force-new", &reason.to_string());
         not_forced(reason.to_string())
     })?;
 

@@ -385,7 +385,7 @@ fn start_audit_log(
     let audit = AuditLog::open(dir, &AuditConfig::default())
         .map_err(|e| dir_error("keep the audit in", dir, e))?;
     audit.begin(identity, ChainHead::default());
-    audit.applied(records);
+    audit.record_applied(records);
     Ok(audit.close()?)
 }
 

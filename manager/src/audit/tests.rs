@@ -89,15 +89,15 @@ fn a_replayed_change_has_one_line() {
     let dir = tempfile::tempdir().unwrap();
     let path = dir.path().join("audit");
     let audit = opened(&path);
-    audit.applied([&record(5)]);
-    audit.applied([&record(5)]);
-    audit.refused(&unauthenticated(), "secret.rm", "no");
+    audit.record_applied([&record(5)]);
+    audit.record_applied([&record(5)]);
+    audit.record_refusal(&unauthenticated(), "secret.rm", "no");
     drop(audit);
     let audit = opened(&path);
     audit.resume_after(4);
-    audit.applied([&record(4)]);
-    audit.applied([&record(5)]);
-    audit.applied([&record(7)]);
+    audit.record_applied([&record(4)]);
+    audit.record_applied([&record(5)]);
+    audit.record_applied([&record(7)]);
     let lines = lines(&path);
     assert_eq!(lines.len(), 3, "{lines:?}");
     assert_eq!(lines[0]["index"], 5);
@@ -118,16 +118,16 @@ fn a_replayed_change_has_one_line() {
 fn logging_continues_in_a_new_file_after_a_move() {
     let dir = tempfile::tempdir().unwrap();
     let audit = opened(dir.path());
-    audit.applied([&record(5)]);
+    audit.record_applied([&record(5)]);
     let [first, second, moved] =
         ["audit-000001.jsonl", "audit-000002.jsonl", "old"].map(|name| dir.path().join(name));
     fs::rename(first, &moved).unwrap();
     audit.flush();
-    audit.applied([&record(6)]);
-    audit.applied([&record(7)]);
+    audit.record_applied([&record(6)]);
+    audit.record_applied([&record(7)]);
     assert_eq!(fs::read_to_string(&second).unwrap().lines().count(), 3);
     fs::remove_file(&second).unwrap();
-    audit.applied([&record(8)]);
+    audit.record_applied([&record(8)]);
     let (problems, _) = verified(dir.path(), &[checkpoint(&audit)]);
     assert!(problems.len() == 1 && problems[0].contains("audit-000002.jsonl are not there"));
 }
@@ -138,10 +138,10 @@ fn logging_continues_in_a_new_file_after_a_move() {
 fn selected_files_that_end_before_a_checkpoint_get_a_note() {
     let dir = tempfile::tempdir().unwrap();
     let audit = opened(dir.path());
-    audit.applied([&record(5)]);
+    audit.record_applied([&record(5)]);
     let file = dir.path().join(file::file_name(1));
     let before = fs::read(&file).unwrap();
-    audit.applied([&record(6)]);
+    audit.record_applied([&record(6)]);
     let checkpoint = checkpoint(&audit);
     let verify = |bytes: &[u8]| {
         let mut verifier = Verifier::new(Some([("m".to_owned(), vec![checkpoint])].into()), false);
@@ -158,7 +158,7 @@ fn selected_files_that_end_before_a_checkpoint_get_a_note() {
 fn a_file_of_a_newer_format_is_neither_verified_nor_appended_to() {
     let dir = tempfile::tempdir().unwrap();
     let audit = opened(dir.path());
-    audit.applied([&record(5)]);
+    audit.record_applied([&record(5)]);
     drop(audit);
     let first = dir.path().join(file::file_name(1));
     let text = fs::read_to_string(&first).unwrap();
@@ -174,8 +174,8 @@ fn a_file_of_a_newer_format_is_neither_verified_nor_appended_to() {
     fs::write(&first, &newer).unwrap();
     let audit = opened(dir.path());
     audit.resume_after(4);
-    audit.applied([&record(5)]);
-    audit.applied([&record(6)]);
+    audit.record_applied([&record(5)]);
+    audit.record_applied([&record(6)]);
     drop(audit);
     assert_eq!(fs::read_to_string(&first).unwrap(), newer, "nothing is put to it");
     let second = fs::read_to_string(dir.path().join(file::file_name(2))).unwrap();
@@ -190,12 +190,12 @@ fn a_file_of_a_newer_format_is_neither_verified_nor_appended_to() {
 fn lines_that_a_snapshot_skipped_are_counted_and_verified() {
     let dir = tempfile::tempdir().unwrap();
     let audit = opened(dir.path());
-    audit.applied([&record(5)]);
+    audit.record_applied([&record(5)]);
     // The store lost the changes 4 and 5 in a crash, so the snapshot has them again. The audit log
     // has already handled both, so its new line begins with change 6.
-    audit.skipped(4, 9);
-    audit.skipped(4, 5);
-    audit.applied([&record(12)]);
+    audit.record_skipped(4, 9);
+    audit.record_skipped(4, 5);
+    audit.record_applied([&record(12)]);
     let lines = lines(dir.path());
     assert_eq!(lines.len(), 3, "{lines:?}");
     assert_eq!(
@@ -212,14 +212,14 @@ fn lines_that_a_snapshot_skipped_are_counted_and_verified() {
 fn a_torn_last_line_does_not_swallow_the_next() {
     let dir = tempfile::tempdir().unwrap();
     let audit = opened(dir.path());
-    audit.applied([&record(5)]);
+    audit.record_applied([&record(5)]);
     drop(audit);
     let file = fs::read_dir(dir.path()).unwrap().next().unwrap().unwrap().path();
     let mut text = fs::read_to_string(&file).unwrap();
     text.push_str("{\"index\":6,\"at\":\"20");
     fs::write(&file, text).unwrap();
     let audit = opened(dir.path());
-    audit.applied([&record(6)]);
+    audit.record_applied([&record(6)]);
     let text = fs::read_to_string(&file).unwrap();
     assert_eq!(text.lines().count(), 5, "file, 5, piece, about the piece, 6: {text}");
     let last: serde_json::Value = serde_json::from_str(text.lines().last().unwrap()).unwrap();
@@ -241,7 +241,7 @@ fn floods_of_refusals_are_counted_not_written() {
     // The rate limit must not allow more lines during the test, however slow this machine is.
     audit.lock().unauthenticated.refilled_at = Instant::now() + Duration::from_secs(3600);
     for _ in 0..1000 {
-        audit.refused(&unauthenticated(), "secret.rm", "no");
+        audit.record_refusal(&unauthenticated(), "secret.rm", "no");
     }
     assert_eq!(audit.refusals(), 1000);
     let written = lines(dir.path()).len();
@@ -270,8 +270,8 @@ fn caller_controlled_text_is_truncated() {
     let audit = opened(dir.path());
     let long = "ä\0".repeat(1 << 20);
     let unauthenticated = Actor::Joiner { address: long.clone() };
-    audit.refused(&unauthenticated, "secret.update", &long);
-    audit.refused(&unauthenticated, "secret.update", &long[..750]);
+    audit.record_refusal(&unauthenticated, "secret.update", &long);
+    audit.record_refusal(&unauthenticated, "secret.update", &long[..750]);
     let lines = lines(dir.path());
     let reason = |line: usize| lines[line]["refused"]["why"].as_str().unwrap();
     assert_eq!((reason(0).chars().count(), reason(1).chars().count()), (501, 500));
@@ -285,10 +285,10 @@ fn an_unauthenticated_flood_does_not_hide_other_refusals() {
     audit.lock().unauthenticated.refilled_at = Instant::now() + Duration::from_secs(3600);
     let unauthenticated = Actor::Joiner { address: "10.0.0.9:4000".into() };
     for _ in 0..1000 {
-        audit.refused(&unauthenticated, "secret.rm", "no");
+        audit.record_refusal(&unauthenticated, "secret.rm", "no");
     }
     let local = Actor::Local { uid: 0, gid: 0, pid: 7, login_uid: None };
-    audit.refused(&local, "secret.rm", "no");
+    audit.record_refusal(&local, "secret.rm", "no");
     let lines = lines(dir.path());
     assert_eq!(lines.len(), BURST as usize + 1);
     assert_eq!(lines[BURST as usize]["refused"]["actor"]["pid"], 7, "{lines:?}");
@@ -312,14 +312,14 @@ fn syslog_has_each_line_once_and_does_not_wait_for_the_disk() {
         }
         lines
     };
-    audit.applied([&record(1)]);
+    audit.record_applied([&record(1)]);
     assert_eq!(sent(), [(0, true), (1, true)], "the file's own line, too");
     *audit.shared.refusing() = true;
-    audit.applied([&record(2)]);
-    audit.applied([&record(3)]);
+    audit.record_applied([&record(2)]);
+    audit.record_applied([&record(3)]);
     assert_eq!(sent(), [(2, false), (3, false)]);
     *audit.shared.refusing() = false;
-    audit.applied([&record(4)]);
+    audit.record_applied([&record(4)]);
     assert_eq!(sent(), [(4, true)]);
     assert_eq!(lines(dir.path()).len(), 4);
 }
@@ -339,8 +339,8 @@ fn failed_writes_do_not_block_and_are_retried() {
     let dir = tempfile::tempdir().unwrap();
     let audit = opened(dir.path());
     *audit.shared.refusing() = true;
-    audit.applied([&record(1)]);
-    audit.applied([&record(2)]);
+    audit.record_applied([&record(1)]);
+    audit.record_applied([&record(2)]);
     assert_eq!(lines(dir.path()).len(), 0);
     *audit.shared.refusing() = false;
     audit.flush();
@@ -361,11 +361,11 @@ fn wait_until(what: &str, mut condition: impl FnMut() -> bool) {
 fn a_disk_that_hangs_delays_one_line_and_gets_all_lines_later() {
     let dir = tempfile::tempdir().unwrap();
     let audit = opened(dir.path());
-    audit.applied([&record(1)]);
+    audit.record_applied([&record(1)]);
     audit.lock().disk_timeout = DISK_TIMEOUT;
     let hanging = audit.shared.refusing();
     let began = Instant::now();
-    (2..1000).for_each(|index| audit.applied([&record(index)]));
+    (2..1000).for_each(|index| audit.record_applied([&record(index)]));
     audit.flush();
     audit.verify_checkpoint(ChainHead { seq: 1, hash: [0; 32] });
     assert!(began.elapsed() < DISK_TIMEOUT * 2, "only the first one waited");
@@ -390,7 +390,7 @@ fn a_disk_that_hangs_delays_one_line_and_gets_all_lines_later() {
 fn refused(audit: &AuditLog, indexes: std::ops::RangeInclusive<u64>) {
     audit.lock().disk_timeout = DISK_TIMEOUT;
     let mut refusing = audit.shared.refusing();
-    indexes.for_each(|index| audit.applied([&record(index)]));
+    indexes.for_each(|index| audit.record_applied([&record(index)]));
     *refusing = true;
     audit.lock().disk_timeout = SLOW_DISK_TIMEOUT;
 }
@@ -399,7 +399,7 @@ fn refused(audit: &AuditLog, indexes: std::ops::RangeInclusive<u64>) {
 fn close_reports_the_number_of_unwritten_lines() {
     let dir = tempfile::tempdir().unwrap();
     let audit = opened(dir.path());
-    audit.applied([&record(1)]);
+    audit.record_applied([&record(1)]);
     audit.close().unwrap();
     refused(&audit, 2..=MAX_PENDING_LINES as u64 + 6);
     let message = audit.close().unwrap_err().to_string();
@@ -431,7 +431,7 @@ fn a_batch_is_split_where_the_queue_is_full() {
     let dir = tempfile::tempdir().unwrap();
     let audit = opened(dir.path());
     refused(&audit, 1..=MAX_PENDING_LINES as u64 - 2);
-    audit.applied(&Vec::from_iter(
+    audit.record_applied(&Vec::from_iter(
         (MAX_PENDING_LINES as u64 - 3..MAX_PENDING_LINES as u64 + 4).map(record),
     ));
     assert_eq!((audit.pending_lines(), audit.lost_lines()), (MAX_PENDING_LINES, 3));
@@ -443,7 +443,7 @@ fn history(dir: &Path) -> Vec<Checkpoint> {
     let audit = opened(dir);
     let mut heads = Vec::new();
     for index in 1..=60 {
-        audit.applied([&record(index)]);
+        audit.record_applied([&record(index)]);
         if index % 10 == 0 {
             heads.push(checkpoint(&audit));
         }
@@ -460,7 +460,7 @@ fn the_chain_continues_across_files_and_restarts() {
     let audit = opened(dir.path());
     audit.resume_after(30);
     for index in 31..=120 {
-        audit.applied([&record(index)]);
+        audit.record_applied([&record(index)]);
     }
     heads.push(checkpoint(&audit));
     assert!(files(dir.path()).unwrap().len() > before);
@@ -569,7 +569,7 @@ fn rewrite(dir: &Path, from: &str, to: &str) {
 fn an_offline_rewrite_is_logged_once_and_stays_detectable() {
     let dir = tempfile::tempdir().unwrap();
     let audit = opened_with(dir.path(), &AuditConfig::default());
-    (1..9).for_each(|index| audit.applied([&record(index)]));
+    (1..9).for_each(|index| audit.record_applied([&record(index)]));
     let head = checkpoint(&audit).head;
     drop(audit);
     let rewritten_lines = || {
@@ -589,7 +589,7 @@ fn an_offline_rewrite_is_logged_once_and_stays_detectable() {
     assert_eq!(verified(dir.path(), &[]), INTACT, "all hashes fit");
     let audit = start();
     assert_eq!(rewritten_lines(), [head.seq]);
-    audit.applied([&record(9)]);
+    audit.record_applied([&record(9)]);
     let (problems, _) = verified(dir.path(), &[checkpoint(&audit)]);
     assert_eq!(problems.len(), 1, "{problems:?}");
     assert!(problems[0].contains("the files had been rewritten: line 9"), "{problems:?}");
@@ -603,8 +603,8 @@ fn a_forged_change_at_the_end_silences_no_later_one_and_is_found() {
     for (index, applied) in [(u64::MAX, 5), (6, 5), (6, 4)] {
         let dir = tempfile::tempdir().unwrap();
         let audit = opened(dir.path());
-        audit.applied([&record(4)]);
-        audit.applied([&record(5)]);
+        audit.record_applied([&record(4)]);
+        audit.record_applied([&record(5)]);
         let forged = Event { action: "secret.rm".into(), ..record(index) };
         let line = checkpoint(&audit).head.extend(&forged.lines()[0]).0;
         drop(audit);
@@ -612,11 +612,11 @@ fn a_forged_change_at_the_end_silences_no_later_one_and_is_found() {
         assert_eq!(verified(dir.path(), &[]), INTACT, "all hashes fit");
         let audit = opened(dir.path());
         audit.resume_after(applied);
-        (applied + 1..9).for_each(|index| audit.applied([&record(index)]));
+        (applied + 1..9).for_each(|index| audit.record_applied([&record(index)]));
         drop(audit);
         let audit = opened(dir.path());
         audit.resume_after(8);
-        audit.applied([&record(9)]);
+        audit.record_applied([&record(9)]);
         let lines = lines(dir.path());
         let indexes: Vec<_> = lines.iter().filter_map(|line| line["index"].as_u64()).collect();
         assert_eq!(indexes, [4, 5, index, 6, 7, 8, 9]);
@@ -637,7 +637,7 @@ fn an_audit_log_ahead_of_the_store_verifies() {
     for seen in [20, 40, 60, 80] {
         let audit = opened(dir.path());
         audit.resume_after(20);
-        (21..=seen).for_each(|index| audit.applied([&record(index)]));
+        (21..=seen).for_each(|index| audit.record_applied([&record(index)]));
     }
     assert!(files > 3 && lines(dir.path()).len() == 80);
     assert_eq!(verified(dir.path(), &[]), INTACT);
@@ -651,11 +651,11 @@ fn an_offline_truncation_stays_detectable() {
     edit(dir.path(), last, |lines| drop(lines.pop()));
     let audit = opened(dir.path());
     *audit.shared.refusing() = true;
-    audit.applied([&record(100)]);
+    audit.record_applied([&record(100)]);
     audit.verify_checkpoint(heads[5].head);
     audit.verify_checkpoint(heads[5].head);
     *audit.shared.refusing() = false;
-    audit.applied([&record(101)]);
+    audit.record_applied([&record(101)]);
     for checkpoint in [&heads[..], &[]] {
         let (problems, _) = verified(dir.path(), checkpoint);
         assert!(!problems.is_empty(), "{problems:?}");
@@ -700,9 +700,9 @@ fn node_checkpoints_are_rate_limited() {
     let audit = opened(dir.path());
     let [often, once] = [1, 2].map(|n| NodeId::from_entropy([n; 16]));
     for seq in 1..200 {
-        audit.node_reported(often, &ChainHead { seq, hash: [1; 32] });
+        audit.record_node_head(often, &ChainHead { seq, hash: [1; 32] });
     }
-    audit.node_reported(once, &ChainHead { seq: 9, hash: [2; 32] });
+    audit.record_node_head(once, &ChainHead { seq: 9, hash: [2; 32] });
     let lines = lines(dir.path());
     let count =
         |node: NodeId| lines.iter().filter(|l| l["node_audit"]["node"] == node.as_str()).count();
@@ -722,10 +722,10 @@ fn a_large_change_is_split_within_one_file_and_written_only_once() {
     let dir = tempfile::tempdir().unwrap();
     let texts: Vec<String> = (0..1200).map(|number| format!("{number:01000}")).collect();
     let change = large_record(1, &texts);
-    opened(dir.path()).applied([&change]);
+    opened(dir.path()).record_applied([&change]);
     let audit = opened(dir.path());
     audit.resume_after(0);
-    audit.applied([&change]);
+    audit.record_applied([&change]);
 
     let lines = lines(dir.path());
     assert!(lines.len() == 3 && lines.iter().all(|line| line.to_string().len() < 1 << 20));
@@ -741,7 +741,7 @@ fn a_long_line_of_release_0_3_is_read_whole() {
     let audit = opened(dir.path());
     audit.shared.write(audit.lock(), [line]);
     drop(audit);
-    opened(dir.path()).applied([&record(2)]);
+    opened(dir.path()).record_applied([&record(2)]);
     assert_eq!(verified(dir.path(), &[]), (vec![], vec![]));
     assert_eq!(lines(dir.path()).len(), 2);
 }

@@ -47,16 +47,21 @@ impl VersionExpiries {
     }
 
     /// Encodes [`Self::get`] as the protobuf field `expires_at`.
-    pub(crate) fn at(&self, version: Version) -> u64 {
+    pub(crate) fn proto_expires_at(&self, version: Version) -> u64 {
         self.get(version).map_or(UNSET, |at| at.0)
     }
 
-    pub(crate) fn all(self) -> impl Iterator<Item = (Version, Timestamp)> {
+    pub(crate) fn into_entries(self) -> impl Iterator<Item = (Version, Timestamp)> {
         self.0.into_iter()
     }
 
     /// Adds the time of `version`, and returns `labels` with all times in the expiry label.
-    pub(crate) fn with(mut self, version: Version, at: Timestamp, labels: &Labels) -> Labels {
+    pub(crate) fn into_labels_with(
+        mut self,
+        version: Version,
+        at: Timestamp,
+        labels: &Labels,
+    ) -> Labels {
         self.0.insert(version, at);
         let times = self.0.iter().map(|(version, at)| {
             let date = humantime::format_rfc3339_seconds(UNIX_EPOCH + Duration::from_nanos(at.0));
@@ -121,11 +126,14 @@ mod tests {
     fn each_version_has_its_own_time_and_operators_see_only_their_labels() {
         let own = labels(&[("env", "prod")]);
         let version = |number| Version::new(number).unwrap();
-        let one = VersionExpiries::default().with(version(7), JANUARY_2, &own);
+        let one = VersionExpiries::default().into_labels_with(version(7), JANUARY_2, &own);
         assert_eq!(one.value(EXPIRY_LABEL), Some("7=2027-01-02T00:00:00Z"));
-        let two = parse_label(&one).unwrap().with(version(10), MARCH_1, &one);
+        let two = parse_label(&one).unwrap().into_labels_with(version(10), MARCH_1, &one);
         let times = parse_label(&two).unwrap();
-        assert_eq!([7, 8, 10].map(|n| times.at(version(n))), [JANUARY_2.0, 0, MARCH_1.0]);
+        assert_eq!(
+            [7, 8, 10].map(|n| times.proto_expires_at(version(n))),
+            [JANUARY_2.0, 0, MARCH_1.0]
+        );
         assert_eq!(without_expiry(&two), own.as_map().clone());
         // An operator may have used the key before.
         let foreign = labels(&[(EXPIRY_LABEL, "never")]);
@@ -140,8 +148,15 @@ mod tests {
         let names: Vec<String> = (0..keyhole_domain::MAX_LABELS).map(|n| n.to_string()).collect();
         let pairs: Vec<(&str, &str)> = names.iter().map(|name| (name.as_str(), "")).collect();
         let full = labels(&pairs);
-        assert_eq!(VersionExpiries::default().with(Version::FIRST, MARCH_1, &full), full);
-        let almost = VersionExpiries::default().with(Version::FIRST, MARCH_1, &labels(&pairs[1..]));
+        assert_eq!(
+            VersionExpiries::default().into_labels_with(Version::FIRST, MARCH_1, &full),
+            full
+        );
+        let almost = VersionExpiries::default().into_labels_with(
+            Version::FIRST,
+            MARCH_1,
+            &labels(&pairs[1..]),
+        );
         let add = BTreeMap::from([("0".to_owned(), String::new())]);
         assert_eq!(edit_labels(&almost, &[], &add).unwrap(), full);
     }

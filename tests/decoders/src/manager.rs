@@ -151,7 +151,7 @@ fn verify_and_continue<'a>(files: impl IntoIterator<Item = (String, &'a [u8])>) 
     let writer = StoreIdentity { cluster: "c".into(), manager: "m".into(), member: 1 };
     audit.begin(writer, ChainHead { seq: 3, hash: [7; 32] });
     audit.resume_after(7);
-    audit.applied([&Event::new(LAST_INDEX, 1, EventActor::Manager { member: 1 }, "x")]);
+    audit.record_applied([&Event::new(LAST_INDEX, 1, EventActor::Manager { member: 1 }, "x")]);
     verify(Verifier::new(None, false)).lines > reports[0].lines
 }
 

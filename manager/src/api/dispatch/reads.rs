@@ -37,7 +37,7 @@ pub(super) async fn write(
     let events: Vec<_> = manager
         .view(by, |state| reads.iter().map(|read| audit_event(state, node, at, read)).collect());
     let audit = manager.audit.clone();
-    let written = tokio::task::spawn_blocking(move || audit.reads_reported(node, &events, lost));
+    let written = tokio::task::spawn_blocking(move || audit.try_record_reads(node, &events, lost));
     written.await.map_err(|error| internal("cannot write the reads", error))
 }
 

@@ -195,7 +195,7 @@ impl ApplyRun<'_> {
         let mut equal = EqualValues::default();
         let changes = self.compare(&key, &existing, &mut equal);
         if !equal.versions.is_empty() {
-            manager.audit.same_values(by.actor(), act::ApplySecrets::NAME, &equal.versions);
+            manager.audit.record_same_values(by.actor(), act::ApplySecrets::NAME, &equal.versions);
         }
         let mut changes = changes?;
 

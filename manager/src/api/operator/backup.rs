@@ -48,7 +48,7 @@ pub(super) async fn start(
 
     let at = clock::now();
     if confirms {
-        manager.audit.backup_started(by.actor(), &recipients);
+        manager.audit.record_backup_start(by.actor(), &recipients);
     } else {
         let command = Command::NoteBackup { recipients: recipients.clone() };
         manager.propose_at(&by, at, command).await?;
@@ -93,7 +93,7 @@ fn authorize_recipients(
         None => Ok(()),
     });
     if let Err(rejection) = allowed {
-        manager.audit.refused(by.actor(), act::Backup::NAME, &rejection.to_string());
+        manager.audit.record_refusal(by.actor(), act::Backup::NAME, &rejection.to_string());
         return Err(rejected(&rejection));
     }
     Ok(())

@@ -12,7 +12,7 @@ use crate::manager::Manager;
 /// The labels of a new secret, including the expiry of its first version.
 pub(super) fn initial_labels(labels: &Labels, expires: Option<Timestamp>) -> Labels {
     match expires {
-        Some(at) => VersionExpiries::default().with(Version::FIRST, at, labels),
+        Some(at) => VersionExpiries::default().into_labels_with(Version::FIRST, at, labels),
         None => labels.clone(),
     }
 }
@@ -44,7 +44,8 @@ async fn record_expiry<A: Action>(
             let Some(secret) = state.secrets().get(&id) else {
                 return Err(Status::not_found(format!("secret {id} not found")));
             };
-            let labels = VersionExpiries::from_secret(secret).with(version, at, &secret.labels);
+            let labels =
+                VersionExpiries::from_secret(secret).into_labels_with(version, at, &secret.labels);
             Ok(((), Command::SetSecretLabels { id, expected: secret.index, labels }))
         })
     });

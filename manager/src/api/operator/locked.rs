@@ -117,7 +117,7 @@ impl LockedApi {
         let kek = Kek::from_key(key, UNLOCK_KEY);
         if !self.0.sealed.opens_with(&kek) {
             tracing::warn!(?by, "a wrong unlock key was given");
-            self.0.audit.refused(&by, act::Unlock::NAME, "a wrong unlock key");
+            self.0.audit.record_refusal(&by, act::Unlock::NAME, "a wrong unlock key");
             self.0.audit.flush();
             tokio::time::sleep(WRONG_KEY_DELAY).await;
             return Err(Status::permission_denied(
@@ -154,7 +154,7 @@ impl LockedApi {
     }
 
     fn accept(&self, slot: &mut Option<Kek>, kek: Kek, by: &Actor, program: Option<&str>) {
-        self.0.audit.unlocked(by, program);
+        self.0.audit.record_unlock(by, program);
         self.0.audit.flush();
         *slot = Some(kek);
         self.0.opened.send_replace(true);

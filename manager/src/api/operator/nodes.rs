@@ -125,7 +125,7 @@ pub(super) async fn remove(
         .view(by, |state| state.nodes().get(&id).is_some_and(|node| !node.machine.is_empty()));
     manager.propose(by, Command::RemoveNode { id, is_forced }).await?;
     if has_tasks && !is_connected {
-        manager.audit.reads_lost(id);
+        manager.audit.record_lost_reads(id);
     }
     Ok(v1::Removed {
         id: id.to_string(),

@@ -231,7 +231,7 @@ async fn add_secrets<A: Action>(
 
 fn add_secret(secret: &Secret, facts: &mut ProblemFacts) {
     let soon = facts.now.0.saturating_add(EXPIRY_WARNING);
-    for (version, at) in VersionExpiries::from_secret(secret).all() {
+    for (version, at) in VersionExpiries::from_secret(secret).into_entries() {
         if at.0 <= soon {
             facts.expiries.push((ValueKey { secret: secret.id, version }, at));
         }

@@ -93,8 +93,9 @@ pub(super) fn secrets_changed<A: Action>(
                     name: secret.map(|secret| secret.name.to_string()).unwrap_or_default(),
                     version: version.get(),
                     revision: Some(revision_out(applied.revision)),
-                    expires_at: secret
-                        .map_or(0, |secret| VersionExpiries::from_secret(secret).at(*version)),
+                    expires_at: secret.map_or(0, |secret| {
+                        VersionExpiries::from_secret(secret).proto_expires_at(*version)
+                    }),
                     ..Default::default()
                 }
             })

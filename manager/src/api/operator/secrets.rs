@@ -297,7 +297,7 @@ pub(super) fn info(scoped: ScopedState<'_>, secret: &Secret) -> v1::SecretInfo {
         size: stored.value.size(),
         current: version == secret.current,
         pinned: pinned.contains(&version),
-        expires_at: expiries.at(version),
+        expires_at: expiries.proto_expires_at(version),
     });
     v1::SecretInfo {
         id: secret.id.to_string(),

@@ -162,7 +162,7 @@ fn plan_template(
         && is_unchanged(manager, by, stored, &inputs, &text)?
     {
         // "Unchanged" tells the caller that it has guessed the stored text, so audit the match.
-        manager.audit.same_values(
+        manager.audit.record_same_values(
             by.actor(),
             act::ApplySecrets::NAME,
             &[Value::plain(secret.id, &secret.name, secret.current)],

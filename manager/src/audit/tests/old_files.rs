@@ -18,7 +18,7 @@ fn three_files(audit: &AuditLog, dir: &Path) -> Vec<Checkpoint> {
     let mut heads = Vec::new();
     while !dir.join(file::file_name(3)).exists() {
         index += 1;
-        audit.applied([&record(index)]);
+        audit.record_applied([&record(index)]);
         if index.is_multiple_of(100) {
             heads.push(checkpoint(audit));
         }
@@ -66,7 +66,7 @@ fn old_files_are_compressed_and_stay_part_of_the_audit() {
     let before = lines(dir).len();
     let audit = opened_with(dir, &config(None));
     audit.resume_after(5);
-    (6..=before as u64 + 1).for_each(|index| audit.applied([&record(index)]));
+    (6..=before as u64 + 1).for_each(|index| audit.record_applied([&record(index)]));
     assert_eq!(lines(dir).len(), before + 1);
     assert_eq!(verified(dir, &heads), INTACT);
 }
@@ -82,7 +82,7 @@ fn a_crash_while_compressing_leaves_no_line_twice() {
     assert_eq!(verified(dir, &heads), INTACT);
     fs::remove_file(dir.join("audit-000002.jsonl.gz.new")).unwrap();
     let audit = opened_with(dir, &config(None));
-    audit.applied([&record(10_000)]);
+    audit.record_applied([&record(10_000)]);
     wait_until_compressed(dir);
     assert_eq!(verified(dir, &heads), INTACT);
 }
@@ -104,7 +104,7 @@ fn a_damaged_compressed_file_is_detected_and_does_not_prevent_a_start() {
     // Without the current file, the manager continues after the compressed ones.
     fs::remove_file(dir.join(COMPRESSED[2])).unwrap();
     let audit = opened_with(dir, &config(None));
-    audit.applied([&record(10_000)]);
+    audit.record_applied([&record(10_000)]);
     assert_eq!(names(dir), COMPRESSED);
 }
 
@@ -149,7 +149,7 @@ fn files_that_are_too_old_are_removed_and_the_audit_says_so() {
     backdate(dir.join(COMPRESSED[0]));
     let begun = Instant::now();
     let audit = opened_with(dir, &config(Some(keep)));
-    audit.applied([&record(10_000)]);
+    audit.record_applied([&record(10_000)]);
     wait_until("the first file to be removed", || {
         audit.flush();
         names(dir) == COMPRESSED[1..]

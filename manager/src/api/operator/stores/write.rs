@@ -230,7 +230,7 @@ fn audit_equal_values(manager: &Manager, by: &By, items: &[ComparedItem]) {
         .collect()
     });
     if !equal.is_empty() {
-        manager.audit.same_values(by.actor(), act::FollowStore::NAME, &equal);
+        manager.audit.record_same_values(by.actor(), act::FollowStore::NAME, &equal);
     }
 }
 
