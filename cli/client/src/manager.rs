@@ -117,7 +117,7 @@ pub fn removed_name(removed: v1::Removed, typed: &str) -> String {
 }
 
 /// Turns an error into a failure about the object with this name.
-pub fn about<E: Into<Failure>>(name: &str) -> impl Fn(E) -> Failure {
+pub fn failure_about<E: Into<Failure>>(name: &str) -> impl Fn(E) -> Failure {
     move |error| error.into().about(name)
 }
 

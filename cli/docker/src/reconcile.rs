@@ -6,7 +6,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
-use keyhole_client::manager::{ManagerClient, about, object_request};
+use keyhole_client::manager::{ManagerClient, failure_about, object_request};
 use keyhole_client::seal::SealPurpose;
 use keyhole_client::secrets::{self, AppliedSecret, apply, lost_rollback_warning, remove};
 use keyhole_domain::{ImportedVersions, MAX_REQUEST_BYTES};
@@ -197,13 +197,15 @@ impl<'a> Reconciler<'a> {
     /// The service with exactly this name. The manager would also match an id prefix.
     pub(crate) async fn service(&mut self, name: &str) -> Result<Option<v1::ServiceInfo>, Failure> {
         let found = if_found(self.manager.api.inspect_service(object_request(name)).await);
-        Ok(found.map_err(about(name))?.filter(|service| service.name == name))
+        Ok(found.map_err(failure_about(name))?.filter(|service| service.name == name))
     }
 
     /// The secret with exactly this name or id.
     pub(crate) async fn secret(&mut self, name: &str) -> Result<Option<v1::SecretInfo>, Failure> {
         let found = if_found(self.manager.api.inspect_secret(object_request(name)).await);
-        Ok(found.map_err(about(name))?.filter(|secret| secret.name == name || secret.id == name))
+        Ok(found
+            .map_err(failure_about(name))?
+            .filter(|secret| secret.name == name || secret.id == name))
     }
 
     /// Waits a moment for the tasks of containers that have just stopped. Returns whether none is left.
@@ -371,7 +373,7 @@ impl<'a> Reconciler<'a> {
             expires_at: 0,
             allow_empty: true,
         };
-        Ok(self.manager.api.create_secret(request).await.map_err(about(name))?.into_inner())
+        Ok(self.manager.api.create_secret(request).await.map_err(failure_about(name))?.into_inner())
     }
 
     async fn write_template(

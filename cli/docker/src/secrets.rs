@@ -8,7 +8,7 @@ use axum::http::{Method, StatusCode};
 use axum::response::Response;
 use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD;
-use keyhole_client::manager::{ManagerClient, about, object_request};
+use keyhole_client::manager::{ManagerClient, failure_about, object_request};
 use keyhole_client::options::labels;
 use keyhole_client::secrets::apply;
 use keyhole_domain::{SHORT_ID_LEN, SecretName, check_value_len};
@@ -48,7 +48,7 @@ pub(crate) async fn handle(
                 .await?
                 .remove_secret(secret)
                 .await
-                .map_err(about(secret))?;
+                .map_err(failure_about(secret))?;
             Ok(empty_response(StatusCode::NO_CONTENT))
         }
         _ => Ok(json_response(StatusCode::NOT_FOUND, &json!({"message": "page not found"}))),
@@ -74,7 +74,7 @@ async fn find(
         }
         Err(status) => Err(status),
     };
-    found.map_err(about(name_or_id))
+    found.map_err(failure_about(name_or_id))
 }
 
 async fn list(session: &DockerSession, query: &str) -> Result<Response, Failure> {
@@ -220,7 +220,7 @@ async fn replace(
             label_rm,
             origin_rm: false,
         };
-        manager.api.update_secret(request).await.map_err(about(&old.name))?;
+        manager.api.update_secret(request).await.map_err(failure_about(&old.name))?;
     }
     Ok(())
 }

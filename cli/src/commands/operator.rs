@@ -11,7 +11,7 @@ use clap::{Args, Subcommand, ValueEnum};
 use keyhole_client::bundle::{CredentialBundle, NewCredentialsFile, role_name};
 use keyhole_client::contexts::{Context, ContextStore};
 use keyhole_client::manager::{
-    ManagerClient, about, object_request, removed_name, renew_certificate,
+    ManagerClient, failure_about, object_request, removed_name, renew_certificate,
 };
 use keyhole_client::options::global::GlobalOptions;
 use keyhole_domain::min_level;
@@ -197,8 +197,12 @@ impl OperatorCreateArgs {
 
         let (key, csr) = key_and_csr().map_err(Failure::new)?;
         request.csr = csr.into();
-        let created =
-            manager.api.create_operator(request).await.map_err(about(&self.name))?.into_inner();
+        let created = manager
+            .api
+            .create_operator(request)
+            .await
+            .map_err(failure_about(&self.name))?
+            .into_inner();
 
         let bundle = CredentialBundle::new(&created, &key);
         let Some(mut file) = file else { return console.print(&bundle.to_text()?) };
@@ -226,7 +230,7 @@ async fn create_for_pods(
 ) -> Result<(), Failure> {
     manager.require_level(min_level::POD_OPERATORS, "--pods").await?;
     let name = request.name.clone();
-    let created = manager.api.create_operator(request).await.map_err(about(&name))?;
+    let created = manager.api.create_operator(request).await.map_err(failure_about(&name))?;
     console.line(&created.into_inner().operator.unwrap_or_default().id)
 }
 

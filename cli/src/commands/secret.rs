@@ -22,7 +22,7 @@ pub(super) use status::TaskProgress;
 use std::path::PathBuf;
 
 use clap::{Args, Subcommand};
-use keyhole_client::manager::{ManagerClient, about};
+use keyhole_client::manager::{ManagerClient, failure_about};
 use keyhole_client::options::global::GlobalOptions;
 use keyhole_client::options::labels::{self, Label};
 use keyhole_client::seal::SealPurpose;
@@ -213,7 +213,7 @@ impl SecretCreateArgs {
         };
         drop(value);
         let created = manager.api.create_secret(request).await;
-        let created = created.map_err(about(name.as_str()))?.into_inner();
+        let created = created.map_err(failure_about(name.as_str()))?.into_inner();
         console.line(&created.id)?;
         self.expiry.print_warnings(console, &[created]);
         Ok(())

@@ -15,7 +15,7 @@ use tonic::Code;
 
 use crate::bundle::{CredentialBundle, NewCredentialsFile};
 use crate::connection;
-use crate::manager::{ManagerClient, about, object_request};
+use crate::manager::{ManagerClient, failure_about, object_request};
 use crate::options::global::GlobalOptions;
 use crate::secrets::{apply, remove};
 
@@ -198,7 +198,7 @@ async fn extend_operator(
         recipients: Vec::new(),
         pods: None,
     };
-    let issued = manager.api.create_operator(request).await.map_err(about(&name))?;
+    let issued = manager.api.create_operator(request).await.map_err(failure_about(&name))?;
 
     let mut bundle = CredentialBundle::new(issued.get_ref(), &key);
     if let Some(old) = &old {

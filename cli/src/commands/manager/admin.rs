@@ -2,7 +2,7 @@
 //! cluster's managers.
 
 use clap::Args;
-use keyhole_client::manager::{ManagerClient, about, object_request, removed_name};
+use keyhole_client::manager::{ManagerClient, failure_about, object_request, removed_name};
 use keyhole_client::options::global::GlobalOptions;
 use keyhole_proto::v1;
 use keyhole_terminal::console::{Console, for_each};
@@ -196,7 +196,7 @@ impl ManagerTransferLeaderArgs {
         let response = manager.api.transfer_leader(request).await;
         let leader = match to.as_str() {
             "" => response?,
-            name => response.map_err(about(name))?,
+            name => response.map_err(failure_about(name))?,
         };
         console.line(&leader.into_inner().id)
     }

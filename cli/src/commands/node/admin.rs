@@ -1,7 +1,7 @@
 //! `keyhole node ls`, `inspect`, `update`, `ps` and `rm`: commands about the cluster's nodes.
 
 use clap::{Args, ValueEnum};
-use keyhole_client::manager::{ManagerClient, about, object_request, removed_name};
+use keyhole_client::manager::{ManagerClient, failure_about, object_request, removed_name};
 use keyhole_client::options::global::GlobalOptions;
 use keyhole_client::options::labels::{self, Label};
 use keyhole_proto::v1;
@@ -243,11 +243,11 @@ impl NodeUpdateArgs {
         };
         let mut manager = ManagerClient::connect(global).await?;
         let mut changed =
-            manager.api.update_node(request.clone()).await.map_err(about(&self.node))?;
+            manager.api.update_node(request.clone()).await.map_err(failure_about(&self.node))?;
         if let losing @ 1.. = changed.get_ref().spared_tasks {
             confirm(console, &tasks_lose_files(losing.into(), &format!("on node {}", self.node)))?;
             request.spare_tasks = false;
-            changed = manager.api.update_node(request).await.map_err(about(&self.node))?;
+            changed = manager.api.update_node(request).await.map_err(failure_about(&self.node))?;
         }
         console.line(&changed.get_ref().hostname)
     }
@@ -260,8 +260,13 @@ async fn confirm_drain(
     console: &mut Console,
 ) -> Result<(), Failure> {
     let mut manager = ManagerClient::connect(global).await?;
-    let tasks =
-        manager.api.node_tasks(object_request(node)).await.map_err(about(node))?.into_inner().tasks;
+    let tasks = manager
+        .api
+        .node_tasks(object_request(node))
+        .await
+        .map_err(failure_about(node))?
+        .into_inner()
+        .tasks;
     let services = manager.api.list_services(v1::ListRequest {}).await?.into_inner().services;
     let losing = tasks.iter().filter(|task| has_files(task, &services)).count();
     if losing == 0 {
@@ -336,7 +341,12 @@ impl NodeReplaceArgs {
 }
 
 async fn fetch_node(manager: &mut ManagerClient, name: &str) -> Result<v1::NodeInfo, Failure> {
-    Ok(manager.api.inspect_node(object_request(name)).await.map_err(about(name))?.into_inner())
+    Ok(manager
+        .api
+        .inspect_node(object_request(name))
+        .await
+        .map_err(failure_about(name))?
+        .into_inner())
 }
 
 /// Says how to fix the first constraint of `service` that still refers to the old node.

@@ -1,7 +1,7 @@
 //! `keyhole secret rollback` and `update`: changes that need no new value.
 
 use clap::Args;
-use keyhole_client::manager::{ManagerClient, about};
+use keyhole_client::manager::{ManagerClient, failure_about};
 use keyhole_client::options::global::GlobalOptions;
 use keyhole_client::options::labels::{self, Label};
 use keyhole_domain::min_level;
@@ -58,7 +58,14 @@ impl SecretRollbackArgs {
                 force,
                 ..Default::default()
             };
-            vec![manager.api.rollback_secret(request).await.map_err(about(secret))?.into_inner()]
+            vec![
+                manager
+                    .api
+                    .rollback_secret(request)
+                    .await
+                    .map_err(failure_about(secret))?
+                    .into_inner(),
+            ]
         } else {
             manager
                 .require_level(min_level::BATCH_ROLLBACKS, "a rollback of several secrets")
@@ -119,7 +126,7 @@ impl SecretUpdateArgs {
             origin_rm: self.origin_rm,
         };
         let changed = manager.api.update_secret(request).await;
-        let changed = changed.map_err(about(&name))?.into_inner();
+        let changed = changed.map_err(failure_about(&name))?.into_inner();
         console.line(&changed.name)
     }
 }

@@ -1,7 +1,7 @@
 //! `keyhole secret ls`, `inspect` and `history`: show everything about secrets except their values.
 
 use clap::Args;
-use keyhole_client::manager::{ManagerClient, about, object_request};
+use keyhole_client::manager::{ManagerClient, failure_about, object_request};
 use keyhole_client::options::global::GlobalOptions;
 use keyhole_client::options::labels;
 use keyhole_proto::v1;
@@ -206,7 +206,7 @@ impl SecretHistoryArgs {
         let listing = Listing::new(&HISTORY, &self.list)?;
         let mut manager = ManagerClient::connect(global).await?;
         let secret = manager.api.inspect_secret(object_request(&self.secret)).await;
-        let secret = secret.map_err(about(&self.secret))?.into_inner();
+        let secret = secret.map_err(failure_about(&self.secret))?.into_inner();
         let mut versions = secret.versions;
         versions.sort_by_key(|version| std::cmp::Reverse(version.version));
         let now = console.now();

@@ -3,7 +3,7 @@
 use std::collections::BTreeSet;
 
 use clap::Args;
-use keyhole_client::manager::{ManagerClient, about, object_request};
+use keyhole_client::manager::{ManagerClient, failure_about, object_request};
 use keyhole_client::options::global::GlobalOptions;
 use keyhole_domain::Verdict;
 use keyhole_proto::v1;
@@ -116,7 +116,7 @@ impl SecretStatusArgs {
 
     async fn fetch(&self, manager: &mut ManagerClient) -> Result<v1::SecretDelivery, Failure> {
         let delivery = manager.api.secret_status(object_request(&self.secret)).await;
-        Ok(delivery.map_err(about(&self.secret))?.into_inner())
+        Ok(delivery.map_err(failure_about(&self.secret))?.into_inner())
     }
 }
 

@@ -4,7 +4,7 @@ use std::io::Read;
 use std::path::{Path, PathBuf};
 
 use clap::Args;
-use keyhole_client::manager::{ManagerClient, about, object_request};
+use keyhole_client::manager::{ManagerClient, failure_about, object_request};
 use keyhole_client::options::global::GlobalOptions;
 use keyhole_domain::min_level;
 use keyhole_proto::v1;
@@ -148,7 +148,7 @@ impl ServiceExportArgs {
                     .api
                     .inspect_service(object_request(name))
                     .await
-                    .map_err(about(name))?
+                    .map_err(failure_about(name))?
                     .into_inner(),
             );
         }

@@ -3,7 +3,7 @@
 use std::collections::BTreeMap;
 
 use clap::Args;
-use keyhole_client::manager::{ManagerClient, about, object_request};
+use keyhole_client::manager::{ManagerClient, failure_about, object_request};
 use keyhole_client::options::global::GlobalOptions;
 use keyhole_client::options::labels::{self, Label};
 use keyhole_client::options::update::{UPDATE_OPTIONS, UpdateOptions};
@@ -160,8 +160,12 @@ impl ServiceCreateArgs {
             manager.require_level(min_level::ROLLOUTS, UPDATE_OPTIONS).await?;
         }
         let has_reads = has_reads(&request.grants);
-        let created =
-            manager.api.create_service(request).await.map_err(about(name.as_str()))?.into_inner();
+        let created = manager
+            .api
+            .create_service(request)
+            .await
+            .map_err(failure_about(name.as_str()))?
+            .into_inner();
         print_warnings(console, &created);
         console.line(&created.id)?;
         if has_reads { verify_reads_stored(&mut manager, &created).await } else { Ok(()) }
@@ -237,8 +241,12 @@ impl ServiceUpdateArgs {
         keep_file_settings(&mut manager, &self.secret_add, &mut request).await?;
 
         let has_reads = has_reads(&request.secret_add);
-        let changed =
-            manager.api.update_service(request).await.map_err(about(&self.service))?.into_inner();
+        let changed = manager
+            .api
+            .update_service(request)
+            .await
+            .map_err(failure_about(&self.service))?
+            .into_inner();
         print_warnings(console, &changed);
         console.line(&changed.name)?;
         if has_reads {
@@ -259,7 +267,7 @@ impl ServiceRollbackArgs {
         self.wait.reject_read()?;
         let mut manager = ManagerClient::connect(global).await?;
         let changed = manager.api.rollback_service(object_request(&self.service)).await;
-        let changed = changed.map_err(about(&self.service))?.into_inner();
+        let changed = changed.map_err(failure_about(&self.service))?.into_inner();
         print_warnings(console, &changed);
         console.line(&changed.name)?;
         self.wait
@@ -272,7 +280,12 @@ async fn fetch_service(
     manager: &mut ManagerClient,
     name: &str,
 ) -> Result<v1::ServiceInfo, Failure> {
-    Ok(manager.api.inspect_service(object_request(name)).await.map_err(about(name))?.into_inner())
+    Ok(manager
+        .api
+        .inspect_service(object_request(name))
+        .await
+        .map_err(failure_about(name))?
+        .into_inner())
 }
 
 /// Checks that the cluster supports `--pods` and `field=`, if they are used.
