@@ -30,7 +30,7 @@ use futures::FutureExt;
 use keyhole_secmem::harden;
 use keyhole_state::State;
 use keyhole_wire::metrics::MetricsServer;
-use keyhole_wire::seal::EdgeKeyPair;
+use keyhole_wire::seal::ReceiverKeyPair;
 use tokio::signal::unix::{Signal, SignalKind, signal};
 use tokio::sync::watch;
 use tokio::task::{JoinHandle, JoinSet};
@@ -314,7 +314,8 @@ fn spawn_background_tasks(
 }
 
 fn assemble(opened: OpenedStore) -> Result<Arc<Manager>, StartError> {
-    let input = EdgeKeyPair::generate().map_err(|e| StartError::system("make the input key", e))?;
+    let input =
+        ReceiverKeyPair::generate().map_err(|e| StartError::system("make the input key", e))?;
     let OpenedStore { replica, keyring, own, audit, tls, kubernetes, .. } = opened;
     Ok(Arc::new(Manager::new(own, replica, audit, keyring, input, tls, kubernetes)))
 }

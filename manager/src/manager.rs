@@ -15,7 +15,7 @@ use keyhole_proto::v1::peer_client::PeerClient;
 use keyhole_secmem::Key32;
 use keyhole_state::problems::Problem;
 use keyhole_state::{Actor, Cluster, Command, Envelope, Outcome, Rejection, ScopedState, State};
-use keyhole_wire::seal::EdgeKeyPair;
+use keyhole_wire::seal::ReceiverKeyPair;
 use keyhole_wire::tls::{Connections, LiveTls, Role, SelectedConnections};
 use parking_lot::{Mutex, MutexGuard};
 use tokio::sync::broadcast::Receiver;
@@ -69,7 +69,7 @@ pub struct Manager {
     pub(crate) own: OwnIdentity,
     pub(crate) keyring: Keyring,
     /// The key pair to which operators seal values. It is generated at each start and never stored.
-    pub(crate) input_key: EdgeKeyPair,
+    pub(crate) input_key: ReceiverKeyPair,
     pub(crate) sessions: NodeSessions,
     pub(crate) poller: NodePoller,
     pub(crate) rotators: RotatorReports,
@@ -133,7 +133,7 @@ impl Manager {
         replica: RaftHandle,
         audit: Arc<AuditLog>,
         keyring: Keyring,
-        input_key: EdgeKeyPair,
+        input_key: ReceiverKeyPair,
         tls: LiveTls,
         kubernetes: Option<KubernetesApi>,
     ) -> Self {

@@ -15,7 +15,7 @@ pub use value::{ValueError, open_value, seal_value};
 use keyhole_domain::ClusterId;
 use keyhole_proto::v1;
 use keyhole_secmem::SecretBytes;
-use keyhole_wire::seal::{Aad, EdgeKeyPair, Protocol, SealError, SealInfo, StreamOpener};
+use keyhole_wire::seal::{Aad, Protocol, ReceiverKeyPair, SealError, SealInfo, StreamOpener};
 
 /// What a value from an operator is for. The CLI binds the value to this purpose.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -70,7 +70,7 @@ pub fn input_aad(operation: InputPurpose, name: &str) -> Aad {
 
 /// Opens a value that an operator's CLI sealed to this process's key.
 pub fn open_input(
-    key: &EdgeKeyPair,
+    key: &ReceiverKeyPair,
     info: &SealInfo,
     aad: &Aad,
     sealed: &v1::SealedInput,
@@ -81,7 +81,7 @@ pub fn open_input(
 /// Opens the values of one request, in their order. With one HPKE context for all of them, only the
 /// first value needs a key agreement, which takes most of the time.
 pub struct InputOpener<'a> {
-    key: &'a EdgeKeyPair,
+    key: &'a ReceiverKeyPair,
     info: &'a SealInfo,
     context: Option<StreamOpener>,
 }
@@ -89,7 +89,7 @@ pub struct InputOpener<'a> {
 impl<'a> InputOpener<'a> {
     /// `info` is the same for all values of the request.
     #[must_use]
-    pub fn new(key: &'a EdgeKeyPair, info: &'a SealInfo) -> Self {
+    pub fn new(key: &'a ReceiverKeyPair, info: &'a SealInfo) -> Self {
         Self { key, info, context: None }
     }
 

@@ -13,7 +13,7 @@ use keyhole_proto::v1;
 use keyhole_proto::v1::ca_client::CaClient;
 use keyhole_proto::v1::dispatch_client::DispatchClient;
 use keyhole_secmem::SecretBytes;
-use keyhole_wire::seal::{Aad, EdgeKeyPair, Protocol, SealInfo, StreamOpener};
+use keyhole_wire::seal::{Aad, Protocol, ReceiverKeyPair, SealInfo, StreamOpener};
 use keyhole_wire::tls::{Identity, LiveTls, certificate, connect, connect_unverified};
 use keyhole_wire::token::JoinToken;
 use tokio::sync::mpsc;
@@ -130,7 +130,7 @@ impl FakeNode {
         last: Option<v1::RevisionRef>,
         manager: &str,
     ) -> Result<(AssignmentStream, AssignmentUpdate)> {
-        let keys = EdgeKeyPair::generate()?;
+        let keys = ReceiverKeyPair::generate()?;
         let request = v1::AssignmentsRequest {
             stream_key: keys.public().as_bytes().to_vec().into(),
             last,
@@ -163,7 +163,7 @@ pub struct AssignmentUpdate {
 pub struct AssignmentStream {
     chunks: tonic::Streaming<v1::AssignmentPart>,
     answers: mpsc::Sender<v1::ReadsAnswer>,
-    keys: EdgeKeyPair,
+    keys: ReceiverKeyPair,
     info: SealInfo,
     opener: Option<StreamOpener>,
     /// The ids of the node's tasks.

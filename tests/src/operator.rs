@@ -9,7 +9,7 @@ use keyhole_domain::ClusterId;
 use keyhole_proto::v1;
 use keyhole_proto::v1::operator_client::OperatorClient;
 use keyhole_secmem::SecretBytes;
-use keyhole_wire::seal::{Aad, EdgePublicKey, Protocol, SealInfo, seal_one};
+use keyhole_wire::seal::{Aad, Protocol, ReceiverPublicKey, SealInfo, seal_one};
 use tonic::transport::{Channel, Endpoint};
 use tonic::{Code, Status};
 
@@ -18,7 +18,7 @@ use tonic::{Code, Status};
 pub struct Operator {
     /// The gRPC client, for all requests that have no function here.
     pub api: OperatorClient<Channel>,
-    key: EdgePublicKey,
+    key: ReceiverPublicKey,
     info: SealInfo,
     manager: String,
 }
@@ -58,7 +58,7 @@ impl Operator {
         let key = api.get_seal_key(v1::GetSealKeyRequest {}).await?.into_inner();
         let cluster: ClusterId = key.cluster.parse().map_err(unavailable)?;
         Ok(Self {
-            key: EdgePublicKey::try_from(key.public_key.as_ref()).map_err(unavailable)?,
+            key: ReceiverPublicKey::try_from(key.public_key.as_ref()).map_err(unavailable)?,
             info: SealInfo::new(Protocol::CliToManager, &cluster, "operator", &key.manager),
             manager: key.manager,
             api,

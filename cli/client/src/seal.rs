@@ -6,7 +6,7 @@ use keyhole_domain::ClusterId;
 use keyhole_proto::v1;
 use keyhole_secmem::SecretBytes;
 use keyhole_terminal::failure::Failure;
-use keyhole_wire::seal::{Aad, EdgePublicKey, Protocol, SealError, SealInfo, StreamSealer};
+use keyhole_wire::seal::{Aad, Protocol, ReceiverPublicKey, SealError, SealInfo, StreamSealer};
 
 /// The kind of request for which a value is sealed. The manager refuses the value in any other kind
 /// of request.
@@ -48,7 +48,7 @@ impl fmt::Display for SealPurpose {
 /// The manager process that can open the sealed values. If the connection uses TLS, the values are
 /// valid only on this connection.
 pub struct SealRecipient {
-    key: EdgePublicKey,
+    key: ReceiverPublicKey,
     info: SealInfo,
     /// Whether the manager can open several values that share one key agreement.
     sequences: bool,
@@ -64,7 +64,7 @@ impl SealRecipient {
         let unusable =
             |reason: String| Failure::new(format!("the manager's seal key is unusable: {reason}"));
         let cluster: ClusterId = key.cluster.parse().map_err(|e| unusable(format!("{e}")))?;
-        let public = EdgePublicKey::try_from(key.public_key.as_ref())
+        let public = ReceiverPublicKey::try_from(key.public_key.as_ref())
             .map_err(|e| unusable(e.to_string()))?;
         let info = SealInfo::new(Protocol::CliToManager, &cluster, "operator", &key.manager);
         Ok(Self {
@@ -143,13 +143,13 @@ impl SealSequence<'_> {
 #[cfg(test)]
 mod tests {
 
-    use keyhole_wire::seal::EdgeKeyPair;
+    use keyhole_wire::seal::ReceiverKeyPair;
 
     use super::*;
 
     #[test]
     fn a_seal_opens_for_its_request_only() {
-        let pair = EdgeKeyPair::generate().unwrap();
+        let pair = ReceiverKeyPair::generate().unwrap();
         let cluster = ClusterId::from_entropy([3; 16]);
         let key = v1::SealKey {
             cluster: cluster.to_string(),
@@ -174,7 +174,7 @@ mod tests {
     /// Managers of older versions open each value by itself.
     #[test]
     fn several_values_share_a_key_agreement_if_the_manager_says_so() {
-        let pair = EdgeKeyPair::generate().unwrap();
+        let pair = ReceiverKeyPair::generate().unwrap();
         let value = SecretBytes::copy_from(&mut b"hunter2".to_vec()).unwrap();
         for sequences in [false, true] {
             let key = v1::SealKey {

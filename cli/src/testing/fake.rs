@@ -21,7 +21,7 @@ use keyhole_domain::ClusterId;
 use keyhole_proto::v1::operator_server::{Operator, OperatorServer};
 use keyhole_proto::v1::*;
 use keyhole_secmem::SecretBytes;
-use keyhole_wire::seal::{Aad, EdgeKeyPair, EdgePublicKey, Protocol, SealInfo, seal_one};
+use keyhole_wire::seal::{Aad, Protocol, ReceiverKeyPair, ReceiverPublicKey, SealInfo, seal_one};
 use tonic::{Request, Response, Status};
 
 use crate::testing::BASE_TIME;
@@ -30,7 +30,7 @@ const MINUTE: u64 = 60_000_000_000;
 
 #[derive(Clone)]
 pub(super) struct FakeManager {
-    key: Arc<EdgeKeyPair>,
+    key: Arc<ReceiverKeyPair>,
     cluster: ClusterId,
     requests: Arc<Mutex<Vec<String>>>,
     /// The messages that `WatchDelivery` sends, in this order.
@@ -40,7 +40,7 @@ pub(super) struct FakeManager {
 impl FakeManager {
     pub(super) fn new() -> Self {
         Self {
-            key: Arc::new(EdgeKeyPair::generate().unwrap()),
+            key: Arc::new(ReceiverKeyPair::generate().unwrap()),
             cluster: ClusterId::from_entropy([9; 16]),
             requests: Arc::default(),
             progress: Vec::new(),
@@ -725,7 +725,7 @@ impl Operator for FakeManager {
         if request.seen != 0 {
             return Ok(Response::new(UnlockKeyReply { key: None, number: request.seen }));
         }
-        let to = EdgePublicKey::try_from(request.reply_key.as_ref()).unwrap();
+        let to = ReceiverPublicKey::try_from(request.reply_key.as_ref()).unwrap();
         let info = SealInfo::new(Protocol::ManagerToCli, &self.cluster, "m1", "operator");
         let key = SecretBytes::copy_from(&mut b"KHKEY-1-key".to_vec()).unwrap();
         let sealed = seal_one(&to, &info, &Aad::new().text("unlock key"), &key).unwrap();

@@ -15,7 +15,7 @@ use keyhole_domain::{Pod, Revision, ServiceId, TaskId, min_level};
 use keyhole_proto::v1;
 use keyhole_state::{Command, LookupIntent, Outcome, Rejection, State};
 use keyhole_wire::format;
-use keyhole_wire::seal::{EdgePublicKey, StreamSealer};
+use keyhole_wire::seal::{ReceiverPublicKey, StreamSealer};
 use keyhole_wire::tls::certificate::BACKDATE_INTERVAL;
 use tokio::sync::mpsc;
 use tokio_stream::wrappers::ReceiverStream;
@@ -152,7 +152,7 @@ async fn open_stream(
         return Err(status);
     }
     let node = by.subject().id();
-    let key = EdgePublicKey::try_from(request.stream_key.as_ref()).map_err(invalid)?;
+    let key = ReceiverPublicKey::try_from(request.stream_key.as_ref()).map_err(invalid)?;
     let live: Vec<TaskId> =
         request.live.iter().map(|id| id.parse()).collect::<Result<_, _>>().map_err(invalid)?;
     let last = revision_in(request.last);

@@ -16,7 +16,7 @@ use keyhole_secmem::{Key32, SecretBytes};
 use keyhole_state::{
     Actor, Cluster, ClusterChange, Command, Envelope, InitCluster, Member, State, TokenRole,
 };
-use keyhole_wire::seal::EdgeKeyPair;
+use keyhole_wire::seal::ReceiverKeyPair;
 use keyhole_wire::tls::{Identity, LiveTls, Timeouts, connect_manager};
 use tokio::sync::watch;
 use tokio::time::timeout;
@@ -381,20 +381,20 @@ fn default_advertise_address(bound: SocketAddr) -> String {
 }
 
 /// This manager's HPKE key pair. A cluster's first manager generates it at its first start.
-async fn load_or_create_member_key(replica: &RaftHandle) -> Result<EdgeKeyPair, StartError> {
+async fn load_or_create_member_key(replica: &RaftHandle) -> Result<ReceiverKeyPair, StartError> {
     let lock_error = |e: keyhole_secmem::LockError| StartError::system("make this member's key", e);
     if let Some(record) = replica.store().local_get(MEMBER_KEY)? {
         let key = Key32::from_secret(&record).map_err(lock_error)?.ok_or_else(|| {
             StartError::system("use this member's key", "it is not 32 bytes long")
         })?;
-        return Ok(EdgeKeyPair::from_secret(key));
+        return Ok(ReceiverKeyPair::from_secret(key));
     }
-    let pair = EdgeKeyPair::generate().map_err(lock_error)?;
+    let pair = ReceiverKeyPair::generate().map_err(lock_error)?;
     store_member_key(replica, &pair).await?;
     Ok(pair)
 }
 
-async fn store_member_key(replica: &RaftHandle, pair: &EdgeKeyPair) -> Result<(), StartError> {
+async fn store_member_key(replica: &RaftHandle, pair: &ReceiverKeyPair) -> Result<(), StartError> {
     let copy =
         pair.secret().to_secret().map_err(|e| StartError::system("make this member's key", e))?;
     Ok(replica.local_put(MEMBER_KEY, Some(copy)).await?)

@@ -10,7 +10,7 @@ use std::time::Duration;
 
 use keyhole_proto::v1;
 use keyhole_proto::v1::ca_client::CaClient;
-use keyhole_wire::seal::EdgeKeyPair;
+use keyhole_wire::seal::ReceiverKeyPair;
 use keyhole_wire::tls::certificate::key_and_csr;
 use keyhole_wire::tls::{Identity, LiveTls, Role, connect, connect_unverified};
 use keyhole_wire::token::JoinToken;
@@ -28,7 +28,7 @@ const ADMISSION_TIMEOUT: Duration = Duration::from_secs(20);
 pub(super) struct JoinOutcome {
     pub(super) identity: StoreIdentity,
     /// The manager's own HPKE key pair.
-    pub(super) pair: EdgeKeyPair,
+    pub(super) pair: ReceiverKeyPair,
     pub(super) credentials: ManagerCredentials,
 }
 
@@ -60,7 +60,7 @@ pub(super) async fn join_with(
     let tls = LiveTls::new(None, vec![root.clone()]).map_err(|e| join_error(&e))?;
     let (channel, _) = connect(peer_address, &tls).await.map_err(|e| join_error(&e))?;
     let (key, csr) = key_and_csr().map_err(|e| join_error(&e))?;
-    let pair = EdgeKeyPair::generate().map_err(|e| join_error(&e))?;
+    let pair = ReceiverKeyPair::generate().map_err(|e| join_error(&e))?;
     let request = v1::JoinRequest {
         token: token.to_owned(),
         csr: csr.into(),

@@ -19,7 +19,7 @@ use keyhole_secmem::{Key32, SecretBytes};
 use keyhole_state::{
     Command, Envelope, Member, NewStoreKeys, RenewalReason, Restoration, Row, State, TokenRole,
 };
-use keyhole_wire::seal::EdgeKeyPair;
+use keyhole_wire::seal::ReceiverKeyPair;
 use keyhole_wire::tls::claimed_cluster;
 
 use super::StartError;
@@ -160,7 +160,7 @@ struct PreparedRestore {
     state: State,
     at: LogPosition,
     member: Member,
-    pair: EdgeKeyPair,
+    pair: ReceiverKeyPair,
     /// The audit log's records of the restore.
     records: Vec<Event>,
     /// The addresses of the managers in the backup, one on each line.
@@ -185,7 +185,7 @@ impl PreparedRestore {
             managers.flat_map(|manager| [manager.address.as_str(), "\n"]).collect();
         let had_autolock =
             state.cluster().is_some_and(|cluster| cluster.store_keys.unlock.is_some());
-        let pair = EdgeKeyPair::generate().map_err(StartError::key_generation)?;
+        let pair = ReceiverKeyPair::generate().map_err(StartError::key_generation)?;
         let (member, restoration) = restoration(&state, &keys, &pair).map_err(backup_error)?;
         let mut commands = vec![Command::Restore(Box::new(restoration))];
         if let Some((key, cluster)) = autolock.zip(state.cluster()) {
@@ -305,7 +305,7 @@ fn reseal(
 fn restoration(
     state: &State,
     keys: &RestoreKeys,
-    pair: &EdgeKeyPair,
+    pair: &ReceiverKeyPair,
 ) -> Result<(Member, Restoration), BackupError> {
     let cluster = state.cluster().ok_or_else(|| BackupError::damaged("it has no cluster"))?;
     let member = Member {

@@ -12,7 +12,7 @@ use keyhole_domain::ClusterId;
 use keyhole_secmem::{Key32, LockError, SecretBytes};
 use keyhole_state::{Cluster, KeySeal, Member, MemberKeys, SealedKey, UnlockSeal};
 use keyhole_wire::seal::{
-    Aad, EdgeKeyPair, EdgePublicKey, Protocol, SealError, SealInfo, seal_one,
+    Aad, Protocol, ReceiverKeyPair, ReceiverPublicKey, SealError, SealInfo, seal_one,
 };
 use parking_lot::{Mutex, MutexGuard};
 
@@ -80,7 +80,7 @@ pub fn seal_key_for_members<'a>(
 ) -> Result<SealedKey, SealError> {
     let mut seals = BTreeMap::new();
     for member in members {
-        let to = EdgePublicKey::from_bytes(member.seal_key);
+        let to = ReceiverPublicKey::from_bytes(member.seal_key);
         let aad = purpose.aad(cluster, member.id);
         let sealed = seal_one(&to, &info(cluster, member.id), &aad, key)?;
         seals.insert(member.id, KeySeal { enc: sealed.enc, ciphertext: sealed.ciphertext });
@@ -122,12 +122,12 @@ pub fn seal_keys_for(
 #[derive(Debug)]
 pub struct MemberKey {
     member: u64,
-    pair: EdgeKeyPair,
+    pair: ReceiverKeyPair,
 }
 
 impl MemberKey {
     #[must_use]
-    pub fn new(member: u64, pair: EdgeKeyPair) -> Self {
+    pub fn new(member: u64, pair: ReceiverKeyPair) -> Self {
         Self { member, pair }
     }
 
@@ -228,7 +228,7 @@ mod tests {
     use keyhole_domain::{NodeId, Timestamp};
     use keyhole_state::{Actor, Command, Envelope, InitCluster, State, fixture};
 
-    fn member(id: u64, pair: &EdgeKeyPair) -> Member {
+    fn member(id: u64, pair: &ReceiverKeyPair) -> Member {
         Member {
             id,
             node: NodeId::from_entropy([id as u8; 16]),
@@ -242,8 +242,8 @@ mod tests {
     #[test]
     fn a_key_opens_for_its_members_and_its_purpose_only() {
         let cluster = ClusterId::from_entropy([1; 16]);
-        let first = EdgeKeyPair::generate().unwrap();
-        let second = EdgeKeyPair::generate().unwrap();
+        let first = ReceiverKeyPair::generate().unwrap();
+        let second = ReceiverKeyPair::generate().unwrap();
         let members = [member(1, &first), member(2, &second)];
         let key = SecretBytes::copy_from(&mut [7; 32]).unwrap();
         let sealed =
@@ -257,7 +257,7 @@ mod tests {
             let other = ClusterId::from_entropy([2; 16]);
             assert!(own.open(&other, KeyPurpose::Keyring(1), &sealed).is_err());
         }
-        let non_member = MemberKey::new(3, EdgeKeyPair::generate().unwrap());
+        let non_member = MemberKey::new(3, ReceiverKeyPair::generate().unwrap());
         let error = non_member.open(&cluster, KeyPurpose::Keyring(1), &sealed).unwrap_err();
         assert!(matches!(error, KeyringError::NoSeal { member: 3, .. }), "{error}");
         // A seal that was moved to another member's place does not open either.
@@ -268,7 +268,7 @@ mod tests {
     }
 
     /// A cluster with value keys of these epochs, sealed for member 1.
-    fn cluster(own: &EdgeKeyPair, epochs: &[u32]) -> Cluster {
+    fn cluster(own: &ReceiverKeyPair, epochs: &[u32]) -> Cluster {
         let id = ClusterId::from_entropy([1; 16]);
         let member = member(1, own);
         let sealed = |epoch: u32| {
@@ -292,7 +292,7 @@ mod tests {
 
     #[test]
     fn a_key_that_the_state_has_dropped_is_wiped_with_its_last_reader() {
-        let pair = EdgeKeyPair::generate().unwrap();
+        let pair = ReceiverKeyPair::generate().unwrap();
         let before = cluster(&pair, &[1, 2]);
         let after = cluster(&pair, &[2]);
         let ring = Keyring::new(MemberKey::new(1, pair));

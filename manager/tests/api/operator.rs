@@ -7,7 +7,7 @@ use crate::support::*;
 use keyhole_manager::seal::{InputPurpose, input_aad, input_info};
 use keyhole_proto::v1;
 use keyhole_secmem::SecretBytes;
-use keyhole_wire::seal::{EdgePublicKey, StreamSealer};
+use keyhole_wire::seal::{ReceiverPublicKey, StreamSealer};
 use tonic::Code;
 
 #[tokio::test(flavor = "multi_thread")]
@@ -160,7 +160,7 @@ async fn several_values_come_in_one_hpke_context_and_in_their_order() {
     }
     let key = operator.get_seal_key(v1::GetSealKeyRequest {}).await.unwrap().into_inner();
     assert!(key.sequences);
-    let to = EdgePublicKey::try_from(key.public_key.as_ref()).unwrap();
+    let to = ReceiverPublicKey::try_from(key.public_key.as_ref()).unwrap();
     let info = input_info(&key.cluster.parse().unwrap(), &key.manager, None);
     let (mut context, enc) = StreamSealer::new(&to, &info).unwrap();
     let mut items = ["a", "b", "c"].map(|name| {

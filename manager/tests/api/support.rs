@@ -14,7 +14,7 @@ use keyhole_proto::v1::ca_client::CaClient;
 use keyhole_proto::v1::dispatch_client::DispatchClient;
 use keyhole_proto::v1::operator_client::OperatorClient;
 use keyhole_secmem::SecretBytes;
-use keyhole_wire::seal::{EdgeKeyPair, EdgePublicKey, StreamOpener, seal_one};
+use keyhole_wire::seal::{ReceiverKeyPair, ReceiverPublicKey, StreamOpener, seal_one};
 use keyhole_wire::tls::certificate::key_and_csr;
 use keyhole_wire::tls::{Identity, LiveTls, connect};
 use tempfile::TempDir;
@@ -127,7 +127,7 @@ impl TestManager {
             token,
             hostname: "absent".to_owned(),
             address: address.to_owned(),
-            seal_key: EdgeKeyPair::generate().unwrap().public().as_bytes().to_vec().into(),
+            seal_key: ReceiverKeyPair::generate().unwrap().public().as_bytes().to_vec().into(),
             ..Default::default()
         };
         self.join_by(request).await
@@ -240,7 +240,7 @@ pub(crate) async fn sealed_over(
 ) -> v1::SealedInput {
     let key = operator.get_seal_key(v1::GetSealKeyRequest {}).await.unwrap().into_inner();
     let cluster: ClusterId = key.cluster.parse().unwrap();
-    let to = EdgePublicKey::try_from(key.public_key.as_ref()).unwrap();
+    let to = ReceiverPublicKey::try_from(key.public_key.as_ref()).unwrap();
     let value = SecretBytes::copy_from(&mut value.to_vec()).unwrap();
     let info = input_info(&cluster, &key.manager, exporter);
     let sealed = seal_one(&to, &info, &input_aad(operation, name), &value).unwrap();
@@ -372,7 +372,7 @@ impl TestNode {
         last: Option<v1::RevisionRef>,
     ) -> Result<NodeStream, Status> {
         let (channel, exporter) = connect(&manager.address(), &self.live).await.unwrap();
-        let pair = EdgeKeyPair::generate().unwrap();
+        let pair = ReceiverKeyPair::generate().unwrap();
         let mut client = DispatchClient::new(channel).max_decoding_message_size(16 << 20);
         let request = v1::AssignmentsRequest {
             stream_key: pair.public().as_bytes().to_vec().into(),
@@ -392,7 +392,7 @@ impl TestNode {
 pub(crate) struct NodeStream {
     pub(crate) client: DispatchClient<Channel>,
     chunks: Streaming<v1::AssignmentPart>,
-    pair: EdgeKeyPair,
+    pair: ReceiverKeyPair,
     info: keyhole_wire::seal::SealInfo,
     opener: Option<StreamOpener>,
     base: Received,

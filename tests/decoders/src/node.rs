@@ -26,7 +26,7 @@ use keyhole_proto::v1;
 use keyhole_secmem::{Key32, SecretBytes, SecretFd};
 use keyhole_view::Ino;
 use keyhole_view::cgroup::{CgroupPath, identify};
-use keyhole_wire::seal::{EdgeKeyPair, Protocol, SealInfo};
+use keyhole_wire::seal::{Protocol, ReceiverKeyPair, SealInfo};
 use prost::Message;
 use rustix::fs::{MemfdFlags, memfd_create};
 use tempfile::TempDir;
@@ -43,7 +43,7 @@ pub(crate) fn assignment(bytes: &[u8]) {
     let memory = memfd_create("values", MemfdFlags::CLOEXEC).expect("there is memory");
     let values = SealedValues::open_in(&values_key, memory.into(), []).expect("there is memory");
     // An error is a correct result. Only a panic is a bug.
-    let _ = decode_stream(chunks, EdgeKeyPair::from_secret(key), info, &values);
+    let _ = decode_stream(chunks, ReceiverKeyPair::from_secret(key), info, &values);
 }
 
 /// Reads the input as what a worker leaves to the next: the decrypted state, the state's whole

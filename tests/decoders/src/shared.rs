@@ -15,7 +15,7 @@ use keyhole_manager::keys::Kek;
 use keyhole_manager::seal::open_value;
 use keyhole_secmem::{Key32, SecretBytes};
 use keyhole_state::SealedValue;
-use keyhole_wire::seal::{Aad, EdgeKeyPair, EdgePublicKey, Protocol, SealInfo};
+use keyhole_wire::seal::{Aad, Protocol, ReceiverKeyPair, ReceiverPublicKey, SealInfo};
 use keyhole_wire::tls::certificate::csr_public_key;
 use keyhole_wire::tls::{Identity, LiveTls, PeerIdentity, key_id};
 use keyhole_wire::token::JoinToken;
@@ -47,12 +47,12 @@ pub(crate) fn seal(bytes: &[u8]) {
     let enc = parts.next().unwrap_or_default();
     let ciphertext = parts.next().unwrap_or_default();
     let info = SealInfo::new(Protocol::CliToManager, &cluster, "operator", "m");
-    let pair = EdgeKeyPair::from_secret(key());
+    let pair = ReceiverKeyPair::from_secret(key());
     assert!(
         pair.open_one(enc, &info, &Aad::new().text("x"), ciphertext).is_err(),
         "a forged seal opens"
     );
-    let _ = EdgePublicKey::try_from(enc);
+    let _ = ReceiverPublicKey::try_from(enc);
     let value_key = ValueKey { secret: SecretId::from_entropy([2; 16]), version: Version::FIRST };
     let sealed = SealedValue { epoch: 1, salt: [3; 32], ciphertext: ciphertext.to_vec() };
     assert!(open_value(&key(), &cluster, value_key, &sealed).is_err(), "a forged value opens");

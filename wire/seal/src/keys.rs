@@ -10,9 +10,9 @@ use super::{Aad, SealError, SealInfo, StreamOpener, Suite, key_error};
 
 /// The X25519 public key of a receiver.
 #[derive(Clone, Copy, PartialEq, Eq, Hash)]
-pub struct EdgePublicKey([u8; 32]);
+pub struct ReceiverPublicKey([u8; 32]);
 
-impl EdgePublicKey {
+impl ReceiverPublicKey {
     /// Wraps a raw X25519 key.
     ///
     /// Does not validate the key. Sealing for an unusable key fails.
@@ -27,7 +27,7 @@ impl EdgePublicKey {
     }
 }
 
-impl TryFrom<&[u8]> for EdgePublicKey {
+impl TryFrom<&[u8]> for ReceiverPublicKey {
     type Error = SealError;
 
     fn try_from(bytes: &[u8]) -> Result<Self, SealError> {
@@ -35,20 +35,20 @@ impl TryFrom<&[u8]> for EdgePublicKey {
     }
 }
 
-impl fmt::Debug for EdgePublicKey {
+impl fmt::Debug for ReceiverPublicKey {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         let [a, b, c, d, ..] = self.0;
-        write!(f, "EdgePublicKey({a:02x}{b:02x}{c:02x}{d:02x}..)")
+        write!(f, "ReceiverPublicKey({a:02x}{b:02x}{c:02x}{d:02x}..)")
     }
 }
 
 /// The X25519 key pair with which a manager, node or CLI opens the values sealed for it.
-pub struct EdgeKeyPair {
+pub struct ReceiverKeyPair {
     secret: Key32,
-    public: EdgePublicKey,
+    public: ReceiverPublicKey,
 }
 
-impl EdgeKeyPair {
+impl ReceiverKeyPair {
     pub fn generate() -> Result<Self, LockError> {
         // Any 32 bytes are a valid X25519 secret key, because the key is clamped when it is used.
         Ok(Self::from_secret(Key32::generate()?))
@@ -61,7 +61,7 @@ impl EdgeKeyPair {
     }
 
     #[must_use]
-    pub fn public(&self) -> EdgePublicKey {
+    pub fn public(&self) -> ReceiverPublicKey {
         self.public
     }
 
@@ -88,18 +88,18 @@ impl EdgeKeyPair {
     }
 }
 
-impl fmt::Debug for EdgeKeyPair {
+impl fmt::Debug for ReceiverKeyPair {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        write!(f, "EdgeKeyPair({:?})", self.public)
+        write!(f, "ReceiverKeyPair({:?})", self.public)
     }
 }
 
-fn derive_public_key(secret: &Key32) -> EdgePublicKey {
+fn derive_public_key(secret: &Key32) -> ReceiverPublicKey {
     let mut public = [0; 32];
     // This cannot fail, because any 32 bytes are a valid secret key. If it failed, the public key
     // would be all zeros, and nothing could be sealed for it.
     if let Ok(secret) = <Suite as Kem>::PrivateKey::from_bytes(secret.expose()).map_err(key_error) {
         Suite::sk_to_pk(&secret).write_exact(&mut public);
     }
-    EdgePublicKey(public)
+    ReceiverPublicKey(public)
 }

@@ -13,7 +13,7 @@ mod keys;
 
 pub use cipher::{Cipher, NONCE_LEN};
 pub use context::{Aad, Protocol, SealInfo};
-pub use keys::{EdgeKeyPair, EdgePublicKey};
+pub use keys::{ReceiverKeyPair, ReceiverPublicKey};
 
 use hpke::aead::{AeadCtxR, AeadCtxS, AeadTag, AesGcm256};
 use hpke::kdf::HkdfSha256;
@@ -67,7 +67,7 @@ pub struct SealedMessage {
 
 /// Seals one value for `receiver`.
 pub fn seal_one(
-    receiver: &EdgePublicKey,
+    receiver: &ReceiverPublicKey,
     info: &SealInfo,
     aad: &Aad,
     plaintext: &SecretBytes,
@@ -84,7 +84,10 @@ pub struct StreamSealer {
 impl StreamSealer {
     /// Starts a sequence for `receiver`. Also returns the encapsulated key that the
     /// receiver's [`StreamOpener`] needs.
-    pub fn new(receiver: &EdgePublicKey, info: &SealInfo) -> Result<(Self, Vec<u8>), SealError> {
+    pub fn new(
+        receiver: &ReceiverPublicKey,
+        info: &SealInfo,
+    ) -> Result<(Self, Vec<u8>), SealError> {
         let key = <Suite as Kem>::PublicKey::from_bytes(receiver.as_bytes()).map_err(key_error)?;
         let info = checked_info(info)?;
         let (enc, context) =

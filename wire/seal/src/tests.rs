@@ -22,7 +22,7 @@ fn secret(text: &[u8]) -> SecretBytes {
 
 #[test]
 fn a_seal_opens_for_its_receiver_and_hides_the_value() {
-    let pair = EdgeKeyPair::generate().unwrap();
+    let pair = ReceiverKeyPair::generate().unwrap();
     for value in [b"".as_slice(), b"x", b"hunter2-hunter2-hunter2"] {
         let sealed = seal_one(&pair.public(), &info(), &aad(), &secret(value)).unwrap();
         assert_eq!(sealed.ciphertext.len(), value.len() + TAG_LEN);
@@ -34,7 +34,7 @@ fn a_seal_opens_for_its_receiver_and_hides_the_value() {
 
 #[test]
 fn two_seals_of_one_value_differ() {
-    let pair = EdgeKeyPair::generate().unwrap();
+    let pair = ReceiverKeyPair::generate().unwrap();
     let seal = || seal_one(&pair.public(), &info(), &aad(), &secret(b"hunter2")).unwrap();
     let one = seal();
     let other = seal();
@@ -44,15 +44,15 @@ fn two_seals_of_one_value_differ() {
 
 #[test]
 fn wrong_key_context_or_ciphertext_is_rejected() {
-    let pair = EdgeKeyPair::generate().unwrap();
+    let pair = ReceiverKeyPair::generate().unwrap();
     let sealed = seal_one(&pair.public(), &info(), &aad(), &secret(b"hunter2")).unwrap();
     let assert_rejected =
-        |pair: &EdgeKeyPair, enc: &[u8], info: &SealInfo, aad: &Aad, text: &[u8]| {
+        |pair: &ReceiverKeyPair, enc: &[u8], info: &SealInfo, aad: &Aad, text: &[u8]| {
             assert!(matches!(pair.open_one(enc, info, aad, text), Err(SealError::NotAuthentic)));
         };
     let enc = &sealed.enc;
     let text = &sealed.ciphertext;
-    assert_rejected(&EdgeKeyPair::generate().unwrap(), enc, &info(), &aad(), text);
+    assert_rejected(&ReceiverKeyPair::generate().unwrap(), enc, &info(), &aad(), text);
     for other in [
         SealInfo::new(Protocol::ManagerToNode, &cluster(1), "operator", "manager"),
         SealInfo::new(Protocol::CliToManager, &cluster(2), "operator", "manager"),
@@ -89,7 +89,7 @@ fn fields_cannot_be_shifted_into_each_other() {
 
 #[test]
 fn a_stream_opens_in_its_order_only() {
-    let pair = EdgeKeyPair::generate().unwrap();
+    let pair = ReceiverKeyPair::generate().unwrap();
     let (mut sealer, enc) = StreamSealer::new(&pair.public(), &info()).unwrap();
     let first = sealer.seal(&aad(), &secret(b"one")).unwrap();
     let second = sealer.seal(&aad(), &secret(b"two")).unwrap();
@@ -102,8 +102,8 @@ fn a_stream_opens_in_its_order_only() {
 
 #[test]
 fn key_pair_is_restored_from_its_secret() {
-    let pair = EdgeKeyPair::generate().unwrap();
-    let restored = EdgeKeyPair::from_secret(pair.secret().try_clone().unwrap());
+    let pair = ReceiverKeyPair::generate().unwrap();
+    let restored = ReceiverKeyPair::from_secret(pair.secret().try_clone().unwrap());
     assert_eq!(pair.public(), restored.public());
     let sealed = seal_one(&pair.public(), &info(), &aad(), &secret(b"hunter2")).unwrap();
     let opened = restored.open_one(&sealed.enc, &info(), &aad(), &sealed.ciphertext).unwrap();
@@ -115,17 +115,18 @@ fn the_public_key_is_x25519_of_the_secret() {
     // Computed with a separate implementation of RFC 7748, section 5.
     let public = "8f40c5adb68f25624ae5b214ea767a6ec94d829d3d7b5e1ad1ba6f3e2138285f";
     let mut secret = std::array::from_fn(|i| i as u8);
-    let pair = EdgeKeyPair::from_secret(keyhole_secmem::Key32::from_bytes(&mut secret).unwrap());
+    let pair =
+        ReceiverKeyPair::from_secret(keyhole_secmem::Key32::from_bytes(&mut secret).unwrap());
     let shown: String = pair.public().as_bytes().iter().map(|b| format!("{b:02x}")).collect();
     assert_eq!(shown, public);
 }
 
 #[test]
 fn unusable_input_is_refused_without_panicking() {
-    let pair = EdgeKeyPair::generate().unwrap();
-    let zero = EdgePublicKey::from_bytes([0; 32]);
+    let pair = ReceiverKeyPair::generate().unwrap();
+    let zero = ReceiverPublicKey::from_bytes([0; 32]);
     assert!(matches!(StreamSealer::new(&zero, &info()), Err(SealError::BadKey)));
-    assert!(matches!(EdgePublicKey::try_from(&[1_u8; 31][..]), Err(SealError::BadKey)));
+    assert!(matches!(ReceiverPublicKey::try_from(&[1_u8; 31][..]), Err(SealError::BadKey)));
     for enc in [&[][..], &[1; 31], &[0; 32], &[1; 33]] {
         assert!(matches!(pair.stream_opener(enc, &info()), Err(SealError::BadKey)));
     }
@@ -139,7 +140,7 @@ fn unusable_input_is_refused_without_panicking() {
 #[test]
 fn debug_shows_no_secret() {
     let pair =
-        EdgeKeyPair::from_secret(keyhole_secmem::Key32::from_bytes(&mut [0x41; 32]).unwrap());
+        ReceiverKeyPair::from_secret(keyhole_secmem::Key32::from_bytes(&mut [0x41; 32]).unwrap());
     let shown = format!("{pair:?}");
     assert!(!shown.contains("41, 41") && !shown.contains("AAAA") && !shown.contains("4141"));
 }

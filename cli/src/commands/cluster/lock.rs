@@ -14,7 +14,7 @@ use keyhole_proto::v1;
 use keyhole_terminal::console::Console;
 use keyhole_terminal::failure::Failure;
 use keyhole_terminal::value::{prompt_secret, protect_process};
-use keyhole_wire::seal::{Aad, EdgeKeyPair, Protocol, SealInfo};
+use keyhole_wire::seal::{Aad, Protocol, ReceiverKeyPair, SealInfo};
 use keyhole_wire::unlock_key::UNLOCK_KEY_LEN;
 use tokio::time::Instant;
 use zeroize::Zeroizing;
@@ -107,7 +107,7 @@ async fn fetch_unlock_key(
     rotate: bool,
 ) -> Result<(Zeroizing<String>, u64), Failure> {
     protect_process()?;
-    let pair = EdgeKeyPair::generate().map_err(Failure::new)?;
+    let pair = ReceiverKeyPair::generate().map_err(Failure::new)?;
     let sender = manager.api.get_seal_key(v1::GetSealKeyRequest {}).await?.into_inner();
     let reply_key = pair.public().as_bytes().to_vec().into();
     let request = v1::UnlockKeyRequest { rotate, reply_key, seen: 0 };

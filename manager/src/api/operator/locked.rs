@@ -9,7 +9,7 @@ use std::time::Duration;
 use keyhole_domain::ClusterId;
 use keyhole_proto::v1;
 use keyhole_state::Actor;
-use keyhole_wire::seal::EdgeKeyPair;
+use keyhole_wire::seal::ReceiverKeyPair;
 use keyhole_wire::unlock_key::parse_unlock_key;
 use tokio::sync::{Mutex, watch};
 use tonic::{Request, Status};
@@ -36,7 +36,7 @@ struct UnlockProgress {
     cluster: ClusterId,
     /// The HPKE key pair of this process. The CLI seals the unlock key to the public key of this
     /// pair.
-    input: EdgeKeyPair,
+    input: ReceiverKeyPair,
     audit: Arc<AuditLog>,
     /// The key that opens the store, as soon as an operator has given it. Each attempt to unlock
     /// holds this mutex, so that only one attempt runs at a time.
@@ -57,7 +57,7 @@ impl LockedApi {
     /// Each unlock attempt is flushed to `audit` at once.
     pub(crate) fn new(sealed: SealedStore, audit: Arc<AuditLog>) -> Result<Self, String> {
         let cluster = sealed.identity().cluster.parse::<ClusterId>().map_err(|e| e.to_string())?;
-        let input = EdgeKeyPair::generate().map_err(|e| e.to_string())?;
+        let input = ReceiverKeyPair::generate().map_err(|e| e.to_string())?;
         Ok(Self(Arc::new(UnlockProgress {
             sealed,
             cluster,

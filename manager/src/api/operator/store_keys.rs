@@ -3,7 +3,7 @@
 
 use keyhole_proto::v1;
 use keyhole_state::{Command, Rejection, RenewalReason};
-use keyhole_wire::seal::{Aad, EdgePublicKey, Protocol, SealInfo, seal_one};
+use keyhole_wire::seal::{Aad, Protocol, ReceiverPublicKey, SealInfo, seal_one};
 use keyhole_wire::unlock_key::unlock_key_text;
 use tonic::Status;
 
@@ -84,7 +84,7 @@ async fn reveal_unlock_key(
     request: v1::UnlockKeyRequest,
 ) -> Reply<v1::UnlockKeyReply> {
     let v1::UnlockKeyRequest { rotate, reply_key, .. } = request;
-    let recipient = EdgePublicKey::try_from(reply_key.as_ref()).map_err(invalid)?;
+    let recipient = ReceiverPublicKey::try_from(reply_key.as_ref()).map_err(invalid)?;
     if rotate {
         renew(manager, by, RenewalReason::UnlockKey).await?;
     }

@@ -13,7 +13,7 @@ use keyhole_domain::{
 };
 use keyhole_proto::v1;
 use keyhole_wire::records::{self, RecordError};
-use keyhole_wire::seal::{Aad, EdgeKeyPair, SealError, SealInfo, StreamOpener};
+use keyhole_wire::seal::{Aad, ReceiverKeyPair, SealError, SealInfo, StreamOpener};
 
 use crate::memory::values::{SealedInMemory, SealedValues, ValuesError};
 use crate::serve::view_updater::AssignmentChange;
@@ -56,7 +56,7 @@ pub enum StreamError {
 /// The error of the first chunk that is not valid.
 pub fn decode_stream(
     chunks: impl IntoIterator<Item = v1::AssignmentPart>,
-    keys: EdgeKeyPair,
+    keys: ReceiverKeyPair,
     info: SealInfo,
     values: &SealedValues,
 ) -> Result<(), StreamError> {
@@ -67,7 +67,7 @@ pub fn decode_stream(
 /// Builds complete changes from the chunks of one stream.
 #[derive(Debug)]
 pub(super) struct ChangeAssembly {
-    keys: EdgeKeyPair,
+    keys: ReceiverKeyPair,
     info: SealInfo,
     opener: Option<StreamOpener>,
     /// The assignment after the last complete change of this stream.
@@ -92,7 +92,7 @@ impl ChangeAssembly {
     /// `seen` is the newest revision that this node has ever seen. `previous` is the assignment
     /// that the node shows now.
     pub(super) fn new(
-        keys: EdgeKeyPair,
+        keys: ReceiverKeyPair,
         info: SealInfo,
         seen: Revision,
         previous: Arc<Assignment>,

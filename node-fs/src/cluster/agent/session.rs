@@ -15,7 +15,7 @@ use keyhole_proto::v1;
 use keyhole_proto::v1::dispatch_client::DispatchClient;
 use keyhole_wire::chain::ChainHead;
 use keyhole_wire::records;
-use keyhole_wire::seal::{EdgeKeyPair, Protocol, SealInfo};
+use keyhole_wire::seal::{Protocol, ReceiverKeyPair, SealInfo};
 use keyhole_wire::tls::{
     ConnectError, Identity, ManagerConnection, Role, Timeouts, connect_manager,
 };
@@ -312,7 +312,7 @@ impl Agent {
     async fn open(&self, connected: ConnectedManager, limit: Duration) -> Result<Link, AgentError> {
         let ConnectedManager { addr, connection, identity, timeouts } = connected;
         let ManagerConnection { channel, exporter, manager } = connection;
-        let keys = EdgeKeyPair::generate()?;
+        let keys = ReceiverKeyPair::generate()?;
         let node = &self.membership.node;
         let cluster = &self.membership.cluster;
         let info = SealInfo::new(Protocol::ManagerToNode, cluster, &manager.id, node.as_str());

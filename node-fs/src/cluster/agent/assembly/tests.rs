@@ -66,7 +66,7 @@ impl Stream {
             SealInfo::new(Protocol::ManagerToNode, &ClusterId::from_entropy([1; 16]), "m", id)
                 .exporter(&[7; 32])
         };
-        let keys = EdgeKeyPair::generate().unwrap();
+        let keys = ReceiverKeyPair::generate().unwrap();
         let (sealer, enc) = StreamSealer::new(&keys.public(), &info("n")).unwrap();
         let assembly = ChangeAssembly::new(keys, info("n"), seen, Arc::default());
         let values =
