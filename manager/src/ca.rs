@@ -103,7 +103,7 @@ pub fn new_root(cluster: &ClusterId, from: Option<u64>) -> Result<(Vec<u8>, Secr
     let from = from.unwrap_or(u64::MAX).min(backdated(now));
     let params = ca_params(cluster, from, now + ROOT_SECONDS)?;
     let certificate = params.self_signed(&key)?;
-    let secret = SecretBytes::copy_from(&mut key.serialize_der())?;
+    let secret = SecretBytes::copy_and_wipe(&mut key.serialize_der())?;
     Ok((certificate.der().to_vec(), secret))
 }
 

@@ -411,7 +411,7 @@ mod text {
         deserializer: D,
     ) -> Result<SecretBytes, D::Error> {
         let mut bytes = String::deserialize(deserializer)?.into_bytes();
-        SecretBytes::copy_from(&mut bytes).map_err(D::Error::custom)
+        SecretBytes::copy_and_wipe(&mut bytes).map_err(D::Error::custom)
     }
 }
 
@@ -433,7 +433,7 @@ mod tests {
 
     #[test]
     fn json_matches_the_manual() {
-        let value = SecretBytes::copy_from(&mut b"a\"b\n".to_vec()).unwrap();
+        let value = SecretBytes::copy_and_wipe(&mut b"a\"b\n".to_vec()).unwrap();
         let made =
             serde_json::to_value(NewCredential { id: "shop_b".into(), value, expires: None });
         assert_eq!(made.unwrap(), json!({"id": "shop_b", "value": "a\"b\n"}));
@@ -448,7 +448,7 @@ mod tests {
 
     #[test]
     fn a_value_is_never_printed() {
-        let value = SecretBytes::copy_from(&mut b"hunter2".to_vec()).unwrap();
+        let value = SecretBytes::copy_and_wipe(&mut b"hunter2".to_vec()).unwrap();
         let printed = format!("{:?}", NewCredential { id: "a".into(), value, expires: None });
         assert!(printed.contains("7 bytes") && !printed.contains("hunter2"), "{printed}");
     }

@@ -309,7 +309,7 @@ mod tests {
     }
 
     fn test_request() -> TestRequest {
-        let value = SecretBytes::copy_from(&mut b"hunter2".to_vec()).unwrap();
+        let value = SecretBytes::copy_and_wipe(&mut b"hunter2".to_vec()).unwrap();
         TestRequest { id: "shop_a".into(), value, settings: Settings::new() }
     }
 

@@ -51,7 +51,7 @@ impl SecretBytes {
     }
 
     /// Moves the contents of `source` into locked memory. `source` is wiped, even if this fails.
-    pub fn copy_from(source: &mut [u8]) -> Result<Self, LockError> {
+    pub fn copy_and_wipe(source: &mut [u8]) -> Result<Self, LockError> {
         let result = Self::zeroed(source.len()).map(|mut secret| {
             secret.as_mut_slice().copy_from_slice(source);
             secret
@@ -191,14 +191,14 @@ mod tests {
     #[test]
     fn copy_from_wipes_the_source() {
         let mut source = *b"hunter2";
-        let secret = SecretBytes::copy_from(&mut source).unwrap();
+        let secret = SecretBytes::copy_and_wipe(&mut source).unwrap();
         assert_eq!(secret.as_slice(), b"hunter2");
         assert_eq!(source, [0; 7]);
     }
 
     #[test]
     fn truncating_wipes_the_tail() {
-        let mut secret = SecretBytes::copy_from(&mut b"hunter2".to_vec()).unwrap();
+        let mut secret = SecretBytes::copy_and_wipe(&mut b"hunter2".to_vec()).unwrap();
         secret.truncate(99);
         assert_eq!(secret.len(), 7);
         secret.truncate(3);
@@ -208,13 +208,13 @@ mod tests {
 
     #[test]
     fn debug_shows_only_the_length() {
-        let secret = SecretBytes::copy_from(&mut b"hunter2".to_vec()).unwrap();
+        let secret = SecretBytes::copy_and_wipe(&mut b"hunter2".to_vec()).unwrap();
         assert_eq!(format!("{secret:?}"), "SecretBytes(7 bytes)");
     }
 
     #[test]
     fn equality_compares_contents() {
-        let make = |text: &[u8]| SecretBytes::copy_from(&mut text.to_vec()).unwrap();
+        let make = |text: &[u8]| SecretBytes::copy_and_wipe(&mut text.to_vec()).unwrap();
         assert!(make(b"one") == make(b"one"));
         assert!(make(b"one") != make(b"two"));
         assert!(make(b"one") != make(b"ones"));

@@ -79,7 +79,7 @@ impl FakeNode {
     pub fn identity(&self) -> Identity {
         let identity = self.live.identity().expect("it joined");
         let chain = identity.chain().map(<[u8]>::to_vec).collect();
-        let key = SecretBytes::copy_from(&mut identity.key().as_slice().to_vec());
+        let key = SecretBytes::copy_and_wipe(&mut identity.key().as_slice().to_vec());
         Identity::new(chain, key.expect("locked memory")).expect("it is one")
     }
 

@@ -162,7 +162,7 @@ impl Operator {
     }
 
     fn seal(&self, operation: &str, name: &str, value: &[u8]) -> v1::SealedInput {
-        let value = SecretBytes::copy_from(&mut value.to_vec()).expect("locked memory");
+        let value = SecretBytes::copy_and_wipe(&mut value.to_vec()).expect("locked memory");
         let aad = Aad::new().text(operation).text(name);
         let sealed = seal_one(&self.key, &self.info, &aad, &value).expect("a usable key");
         v1::SealedInput { enc: sealed.enc.into(), ciphertext: sealed.ciphertext.into() }

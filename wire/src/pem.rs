@@ -47,7 +47,7 @@ pub fn private_key(text: &[u8]) -> Result<SecretBytes, PemError> {
     // the function. The program's allocator overwrites all memory that it frees.
     let key = PrivatePkcs8KeyDer::from_pem_slice(strip_bom(text))
         .map_err(|_| diagnose(text, "PRIVATE KEY"))?;
-    Ok(SecretBytes::copy_from(&mut key.secret_pkcs8_der().to_vec())?)
+    Ok(SecretBytes::copy_and_wipe(&mut key.secret_pkcs8_der().to_vec())?)
 }
 
 /// Explains why `text` has no readable section with this label.

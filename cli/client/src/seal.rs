@@ -158,7 +158,7 @@ mod tests {
             sequences: false,
             ..Default::default()
         };
-        let value = SecretBytes::copy_from(&mut b"hunter2".to_vec()).unwrap();
+        let value = SecretBytes::copy_and_wipe(&mut b"hunter2".to_vec()).unwrap();
         let recipient = SealRecipient::new(&key, None).unwrap();
         let sealed = recipient.seal(SealPurpose::Rotate, "db", &value).unwrap();
         let info = SealInfo::new(Protocol::CliToManager, &cluster, "operator", "m");
@@ -175,7 +175,7 @@ mod tests {
     #[test]
     fn several_values_share_a_key_agreement_if_the_manager_says_so() {
         let pair = ReceiverKeyPair::generate().unwrap();
-        let value = SecretBytes::copy_from(&mut b"hunter2".to_vec()).unwrap();
+        let value = SecretBytes::copy_and_wipe(&mut b"hunter2".to_vec()).unwrap();
         for sequences in [false, true] {
             let key = v1::SealKey {
                 cluster: ClusterId::from_entropy([3; 16]).to_string(),

@@ -257,7 +257,7 @@ fn take_value(spec: &mut Value) -> Result<Option<SecretBytes>, Failure> {
     check_value_len(bytes.len() as u64).map_err(|error| {
         refused(&format!("secret {}: {error}", super::http::text(&spec["Name"])))
     })?;
-    Ok(Some(SecretBytes::copy_from(&mut bytes).map_err(Failure::new)?))
+    Ok(Some(SecretBytes::copy_and_wipe(&mut bytes).map_err(Failure::new)?))
 }
 
 /// A secret as Docker describes it.

@@ -727,7 +727,7 @@ impl Operator for FakeManager {
         }
         let to = ReceiverPublicKey::try_from(request.reply_key.as_ref()).unwrap();
         let info = SealInfo::new(Protocol::ManagerToCli, &self.cluster, "m1", "operator");
-        let key = SecretBytes::copy_from(&mut b"KHKEY-1-key".to_vec()).unwrap();
+        let key = SecretBytes::copy_and_wipe(&mut b"KHKEY-1-key".to_vec()).unwrap();
         let sealed = seal_one(&to, &info, &Aad::new().text("unlock key"), &key).unwrap();
         let enc = sealed.enc.into();
         let ciphertext = sealed.ciphertext.into();

@@ -363,7 +363,8 @@ fn write_store(
     };
     let draft = Store::first_draft(Dir::lock(&options.data_dir)?, identity, &kek, sealed_for)?;
     let key = pair.secret().to_secret().map_err(StartError::key_generation)?;
-    let previous_addresses = SecretBytes::copy_from(&mut previous_addresses.clone().into_bytes());
+    let previous_addresses =
+        SecretBytes::copy_and_wipe(&mut previous_addresses.clone().into_bytes());
     let mut local_secrets = vec![
         (MEMBER_KEY, key),
         (PREVIOUS_MANAGERS, previous_addresses.map_err(StartError::key_generation)?),

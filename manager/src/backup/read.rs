@@ -112,7 +112,7 @@ impl<R: Read> BackupReader<R> {
                 .map_err(|_| BackupError::damaged("a key is not 32 bytes long"))?;
             keyring.insert(epoch, Key32::init_with(|out| *out = *key)?);
         }
-        let ca_key = SecretBytes::copy_from(&mut Zeroizing::new(keys.ca_key.to_vec()))?;
+        let ca_key = SecretBytes::copy_and_wipe(&mut Zeroizing::new(keys.ca_key.to_vec()))?;
         Ok(Self { input, header, keyring, ca_key })
     }
 

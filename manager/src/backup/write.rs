@@ -284,7 +284,7 @@ mod tests {
         let unlock = || {
             let text = identity.to_string();
             let mut text = text.expose_secret().as_bytes().to_vec();
-            BackupKey::Identities(SecretBytes::copy_from(&mut text).unwrap())
+            BackupKey::Identities(SecretBytes::copy_and_wipe(&mut text).unwrap())
         };
         let opened = |format| {
             let to = BackupEncryption::Recipients(vec![Box::new(identity.to_public())]);

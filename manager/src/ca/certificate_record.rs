@@ -34,7 +34,7 @@ pub(crate) fn to_secret(identity: &Identity, roots: &[Vec<u8>]) -> Result<Secret
         sha256: bytes::Bytes::new(),
     };
     let mut bytes = Zeroizing::new(record.encode_to_vec());
-    SecretBytes::copy_from(&mut bytes).map_err(|e| e.to_string())
+    SecretBytes::copy_and_wipe(&mut bytes).map_err(|e| e.to_string())
 }
 
 /// Decodes what [`to_secret`] encoded.
@@ -43,7 +43,7 @@ pub(crate) fn from_secret(encoded: &SecretBytes) -> Result<ManagerCredentials, S
     if record.format != FORMAT {
         return Err(format!("it has format {}, this keyhole knows format {FORMAT}", record.format));
     }
-    let key = SecretBytes::copy_from(&mut Zeroizing::new(record.key.to_vec()));
+    let key = SecretBytes::copy_and_wipe(&mut Zeroizing::new(record.key.to_vec()));
     let chain = record.chain.iter().map(|der| der.to_vec()).collect();
     let identity = Identity::new(chain, key.map_err(|e| e.to_string())?);
     let roots = record.roots.iter().map(|der| der.to_vec()).collect();

@@ -245,7 +245,7 @@ mod tests {
         let first = ReceiverKeyPair::generate().unwrap();
         let second = ReceiverKeyPair::generate().unwrap();
         let members = [member(1, &first), member(2, &second)];
-        let key = SecretBytes::copy_from(&mut [7; 32]).unwrap();
+        let key = SecretBytes::copy_and_wipe(&mut [7; 32]).unwrap();
         let sealed =
             seal_key_for_members(&cluster, KeyPurpose::Keyring(1), &key, &members).unwrap();
         let first = MemberKey::new(1, first);
@@ -272,7 +272,7 @@ mod tests {
         let id = ClusterId::from_entropy([1; 16]);
         let member = member(1, own);
         let sealed = |epoch: u32| {
-            let key = SecretBytes::copy_from(&mut [epoch as u8; 32]).unwrap();
+            let key = SecretBytes::copy_and_wipe(&mut [epoch as u8; 32]).unwrap();
             seal_key_for_members(&id, KeyPurpose::Keyring(epoch), &key, [&member]).unwrap()
         };
         let command = Command::Init(Box::new(InitCluster {

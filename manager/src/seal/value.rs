@@ -96,7 +96,7 @@ mod tests {
     }
 
     fn sealed(key: &Key32) -> SealedValue {
-        let value = SecretBytes::copy_from(&mut b"hunter2".to_vec()).unwrap();
+        let value = SecretBytes::copy_and_wipe(&mut b"hunter2".to_vec()).unwrap();
         seal_value(key, 1, &ClusterId::from_entropy([2; 16]), value_id(), value).unwrap()
     }
 

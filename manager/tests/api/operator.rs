@@ -164,7 +164,7 @@ async fn several_values_come_in_one_hpke_context_and_in_their_order() {
     let info = input_info(&key.cluster.parse().unwrap(), &key.manager, None);
     let (mut context, enc) = StreamSealer::new(&to, &info).unwrap();
     let mut items = ["a", "b", "c"].map(|name| {
-        let value = SecretBytes::copy_from(&mut name.repeat(20).into_bytes()).unwrap();
+        let value = SecretBytes::copy_and_wipe(&mut name.repeat(20).into_bytes()).unwrap();
         let ciphertext =
             context.seal(&input_aad(InputPurpose::Rotate, name), &value).unwrap().into();
         let enc = if name == "a" { enc.clone().into() } else { Default::default() };

@@ -189,7 +189,7 @@ impl TestManager {
         };
         let created = self.operator().await.create_operator(request).await.unwrap().into_inner();
         let chain: Vec<_> = created.chain.iter().map(|der| der.to_vec()).collect();
-        let key_again = SecretBytes::copy_from(&mut key.as_slice().to_vec()).unwrap();
+        let key_again = SecretBytes::copy_and_wipe(&mut key.as_slice().to_vec()).unwrap();
         let identity = Identity::new(chain, key).unwrap();
         let roots = created.roots.iter().map(|der| der.to_vec()).collect();
         let live = LiveTls::new(Some(identity), roots).unwrap();
@@ -241,7 +241,7 @@ pub(crate) async fn sealed_over(
     let key = operator.get_seal_key(v1::GetSealKeyRequest {}).await.unwrap().into_inner();
     let cluster: ClusterId = key.cluster.parse().unwrap();
     let to = ReceiverPublicKey::try_from(key.public_key.as_ref()).unwrap();
-    let value = SecretBytes::copy_from(&mut value.to_vec()).unwrap();
+    let value = SecretBytes::copy_and_wipe(&mut value.to_vec()).unwrap();
     let info = input_info(&cluster, &key.manager, exporter);
     let sealed = seal_one(&to, &info, &input_aad(operation, name), &value).unwrap();
     v1::SealedInput { enc: sealed.enc.into(), ciphertext: sealed.ciphertext.into() }

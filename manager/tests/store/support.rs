@@ -146,7 +146,7 @@ pub(crate) fn append(store: &Store, rows: Vec<LogRow>) -> Result<(), StoreError>
 }
 
 pub(crate) fn secret(bytes: &[u8]) -> SecretBytes {
-    SecretBytes::copy_from(&mut bytes.to_vec()).unwrap()
+    SecretBytes::copy_and_wipe(&mut bytes.to_vec()).unwrap()
 }
 
 /// Everything that can be read from a store.

@@ -212,7 +212,7 @@ mod tests {
     }
 
     fn secret(bytes: &[u8]) -> SecretBytes {
-        SecretBytes::copy_from(&mut bytes.to_vec()).unwrap()
+        SecretBytes::copy_and_wipe(&mut bytes.to_vec()).unwrap()
     }
 
     /// A run of a node, with its key and its memory.

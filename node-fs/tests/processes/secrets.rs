@@ -107,7 +107,7 @@ fn publish(published_view: &PublishedView, callers: &CallerResolver, scenario: &
         scenario.tasks.iter().map(|(cgroup, version)| assigned(*cgroup, *version)).collect();
     for (cgroup, version) in &scenario.tasks {
         for grant in assigned(*cgroup, *version).grants.iter() {
-            let bytes = SecretBytes::copy_from(&mut value(*cgroup, *version)).unwrap();
+            let bytes = SecretBytes::copy_and_wipe(&mut value(*cgroup, *version)).unwrap();
             let shown = ShownValue { incarnation: 1, key: grant.value };
             published_view.values().insert(shown, bytes).unwrap();
         }

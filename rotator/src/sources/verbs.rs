@@ -94,7 +94,7 @@ fn secret_value<S: Server>(settings: &Settings, login: &Login) -> Result<SecretB
     if settings.format == Format::Json {
         value = login.json(settings, S::DEFAULT_PORT, &zeroize::Zeroizing::new(value));
     }
-    SecretBytes::copy_from(&mut value).map_err(|error| Failure::new(error.to_string()))
+    SecretBytes::copy_and_wipe(&mut value).map_err(|error| Failure::new(error.to_string()))
 }
 
 pub(super) async fn test<S: Server>(request: TestRequest) -> Result<EmptyAnswer, Failure> {

@@ -50,7 +50,7 @@ impl Source {
     }
 
     async fn test(&self, id: &str, value: &[u8]) -> Result<(), Error> {
-        let value = SecretBytes::copy_from(&mut value.to_vec()).unwrap();
+        let value = SecretBytes::copy_and_wipe(&mut value.to_vec()).unwrap();
         let request = TestRequest { id: id.into(), value, settings: self.settings.clone() };
         self.call(&request).await.map(drop)
     }

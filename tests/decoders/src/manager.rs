@@ -91,7 +91,7 @@ static RECIPIENT: LazyLock<Identity> = LazyLock::new(Identity::generate);
 pub(crate) fn backup(bytes: &[u8]) {
     let identity = RECIPIENT.to_string();
     let unlock = || {
-        let copy = SecretBytes::copy_from(&mut identity.expose_secret().as_bytes().to_vec());
+        let copy = SecretBytes::copy_and_wipe(&mut identity.expose_secret().as_bytes().to_vec());
         BackupKey::Identities(copy.expect("there is memory"))
     };
     read_backup(bytes, &unlock());

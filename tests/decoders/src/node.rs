@@ -102,7 +102,7 @@ pub(crate) fn identity(bytes: &[u8]) {
     fs::write(store.path(), bytes).expect("the folder is ours");
     fs::set_permissions(store.path(), Permissions::from_mode(0o600)).expect("it is ours");
     let _ = store.load();
-    let content = SecretBytes::copy_from(&mut bytes.to_vec()).expect("there is memory");
+    let content = SecretBytes::copy_and_wipe(&mut bytes.to_vec()).expect("there is memory");
     let _ = ca::decoders::stored_certificate(&content);
     fs::write(DIR.path().join("tasks.json"), bytes).expect("the folder is ours");
     let _ = TaskRegistry::restore(DIR.path(), "boot".to_owned(), &CGROUPS);

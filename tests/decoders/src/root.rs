@@ -33,7 +33,7 @@ static PREVIOUS_ROOT: LazyLock<(Vec<u8>, SecretBytes)> = LazyLock::new(|| {
     let key = KeyPair::generate().expect("there are random bytes");
     let params = ca_params(&ClusterId::from_entropy([0; 16]), NOW - 9, NOW + 9).expect("a time");
     let root = params.self_signed(&key).expect("it can be signed");
-    let secret = SecretBytes::copy_from(&mut key.serialize_der()).expect("there is memory");
+    let secret = SecretBytes::copy_and_wipe(&mut key.serialize_der()).expect("there is memory");
     (root.der().to_vec(), secret)
 });
 
@@ -48,7 +48,7 @@ pub(crate) fn root(bytes: &[u8]) {
     let certificate = next();
     let key = next();
     let leaf = next();
-    let key = SecretBytes::copy_from(&mut key.to_vec()).expect("there is memory");
+    let key = SecretBytes::copy_and_wipe(&mut key.to_vec()).expect("there is memory");
     for root in [Some(certificate.to_vec()), re_sign(certificate)].into_iter().flatten() {
         let _ = check_chain(leaf, &root, &root, NOW);
         if check_root(&root, NOW..=NOW).is_ok() {

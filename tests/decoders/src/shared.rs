@@ -33,7 +33,7 @@ pub(crate) fn certificate(bytes: &[u8]) {
     let _ = certificate_expiry(bytes);
     let mut chain: Vec<_> = pieces(bytes).map(<[u8]>::to_vec).collect();
     if let Some(mut key) = chain.pop() {
-        let key = SecretBytes::copy_from(&mut key).expect("there is memory");
+        let key = SecretBytes::copy_and_wipe(&mut key).expect("there is memory");
         let _ = Identity::new(chain, key);
     }
 }

@@ -17,7 +17,7 @@ fn aad() -> Aad {
 }
 
 fn secret(text: &[u8]) -> SecretBytes {
-    SecretBytes::copy_from(&mut text.to_vec()).unwrap()
+    SecretBytes::copy_and_wipe(&mut text.to_vec()).unwrap()
 }
 
 #[test]

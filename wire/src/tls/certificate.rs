@@ -96,7 +96,7 @@ pub fn ca_params(
 /// Generates an ECDSA P-256 key (PKCS #8, DER) and a CSR (DER) for it.
 pub fn key_and_csr() -> Result<(SecretBytes, Vec<u8>), CertificateError> {
     let key = KeyPair::generate_for(&PKCS_ECDSA_P256_SHA256)?;
-    let secret = SecretBytes::copy_from(&mut key.serialize_der())?;
+    let secret = SecretBytes::copy_and_wipe(&mut key.serialize_der())?;
     let request = csr_for_key(&secret)?;
     Ok((secret, request))
 }

@@ -473,7 +473,7 @@ fn mismatched_key_is_rejected() {
     let other = ca.identity(Role::Node, ID);
     let chain = || one.chain().map(<[u8]>::to_vec).collect::<Vec<_>>();
     let key = |identity: &Identity| {
-        keyhole_secmem::SecretBytes::copy_from(&mut identity.key().as_slice().to_vec()).unwrap()
+        keyhole_secmem::SecretBytes::copy_and_wipe(&mut identity.key().as_slice().to_vec()).unwrap()
     };
     assert!(Identity::new(chain(), key(&one)).is_ok());
     assert!(matches!(Identity::new(chain(), key(&other)), Err(IdentityError::Key(_))));

@@ -97,7 +97,7 @@ impl Registration {
                 reason.trim()
             )));
         }
-        let stored = SecretBytes::copy_from(&mut output.stdout).map_err(Failure::new)?;
+        let stored = SecretBytes::copy_and_wipe(&mut output.stdout).map_err(Failure::new)?;
         if setup.reuse_password(&stored) { Ok(stored) } else { setup.login().map_err(Failure::new) }
     }
 

@@ -50,7 +50,7 @@ async fn read_variable(
     if !value.is_empty() {
         check_value_len(value.len() as u64).map_err(|error| to_failure(&error))?;
     }
-    SecretBytes::copy_from(&mut value).map_err(|error| to_failure(&error))
+    SecretBytes::copy_and_wipe(&mut value).map_err(|error| to_failure(&error))
 }
 
 pub(super) fn read_file(name: &str, path: &str) -> Result<SecretBytes, Failure> {

@@ -112,7 +112,7 @@ impl IdentityStore {
             return Err(self.damaged("its digest does not match".to_owned()));
         }
         let mut key = Zeroizing::new(stored.key.to_vec());
-        let key = SecretBytes::copy_from(&mut key)?;
+        let key = SecretBytes::copy_and_wipe(&mut key)?;
         let chain = stored.chain.iter().map(|der| der.to_vec()).collect();
         let identity = Identity::new(chain, key)
             .map_err(|error: IdentityError| self.damaged(error.to_string()))?;

@@ -370,7 +370,7 @@ fn the_state_and_the_values_of_the_previous_version_are_read() {
         let values = memory();
         let file = memory();
         let sealed = SealedValues::open_in(&key, values.try_clone().unwrap(), []).unwrap();
-        sealed.insert(held, SecretBytes::copy_from(&mut b"s3cret".to_vec()).unwrap()).unwrap();
+        sealed.insert(held, SecretBytes::copy_and_wipe(&mut b"s3cret".to_vec()).unwrap()).unwrap();
         snapshot.values = sealed.extents().into_iter().collect();
         snapshot.save(&mut open(&file, &key).0);
         let read = |file: &File| {

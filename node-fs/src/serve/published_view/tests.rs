@@ -55,7 +55,7 @@ fn published_view() -> Arc<PublishedView> {
 }
 
 fn insert(published_view: &PublishedView, version: u64) {
-    let value = SecretBytes::copy_from(&mut [version as u8]).unwrap();
+    let value = SecretBytes::copy_and_wipe(&mut [version as u8]).unwrap();
     published_view.values().insert(shown(version), value).unwrap();
 }
 

@@ -113,7 +113,7 @@ fn change(
     version: u64,
     bytes: &[u8],
 ) -> AssignmentChange {
-    let plain = SecretBytes::copy_from(&mut bytes.to_vec()).unwrap();
+    let plain = SecretBytes::copy_and_wipe(&mut bytes.to_vec()).unwrap();
     let sealed = updater.published_view().values().seal(key(version), plain).unwrap();
     let tasks = vec![assigned(1, version, bytes.len())];
     AssignmentChange {

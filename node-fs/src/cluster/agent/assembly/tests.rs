@@ -88,7 +88,7 @@ impl Stream {
             .number(sealed_as.version.get())
             .number(at.incarnation)
             .number(at.index);
-        let plain = SecretBytes::copy_from(&mut bytes.to_vec()).unwrap();
+        let plain = SecretBytes::copy_and_wipe(&mut bytes.to_vec()).unwrap();
         v1::ValueRecord {
             key: Some(records::value_ref(named)),
             ciphertext: self.sealer.seal(&aad, &plain).unwrap().into(),
