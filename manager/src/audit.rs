@@ -37,7 +37,7 @@ use std::sync::mpsc::{self, RecvTimeoutError};
 use std::time::{Duration, Instant};
 
 use keyhole_domain::NodeId;
-use keyhole_evidence::audit::{Event, EventActor, Read, Value};
+use keyhole_evidence::audit::{Event, EventActor, Read, SecretVersionRef};
 use keyhole_state::{Actor, Envelope, State};
 use parking_lot::{Mutex, MutexGuard};
 
@@ -295,7 +295,12 @@ impl AuditLog {
 
     /// Writes a line about an operator who sent the values that these secrets already have. So the
     /// operator now knows these values.
-    pub(crate) fn record_same_values(&self, by: &Actor, action: &'static str, values: &[Value]) {
+    pub(crate) fn record_same_values(
+        &self,
+        by: &Actor,
+        action: &'static str,
+        values: &[SecretVersionRef],
+    ) {
         let lines: Vec<String> = values
             .chunks(SAME_VALUES_PER_LINE)
             .map(|values| line::same_values(self.event_actor(by), action, values))

@@ -31,7 +31,7 @@ pub use query::{
 };
 pub use record::{EventDraft, service_changes};
 pub use undo::{GrantChange, TaskCount, Undo};
-pub use value::{SecretRef, Value};
+pub use value::{SecretRef, SecretVersionRef};
 
 /// Truncates caller-controlled text, which could otherwise be as long as a whole request.
 pub fn truncate_chars(text: &str, max_chars: usize) -> String {

@@ -4,7 +4,7 @@ use crate::Reason;
 
 /// A feature that needs to know who holds a secret.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum Caller {
+pub enum HolderCheck {
     /// `--wait` after a new version of a secret.
     RotationWait,
     /// `--wait` after a change of a service, which may be a revocation.
@@ -32,7 +32,7 @@ pub enum Effect {
     Ignored,
 }
 
-impl Caller {
+impl HolderCheck {
     /// What a holder with this reason means to this caller.
     pub fn effect(self, reason: &Reason) -> Effect {
         use Effect::{Blocks as B, Ignored as I, Mentioned as M};

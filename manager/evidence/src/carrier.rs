@@ -8,7 +8,7 @@ use crate::HeldVersion;
 
 /// A granted secret that may contain the queried one: the secret itself, or a template's result.
 #[derive(Debug, Clone, Copy)]
-pub struct Carrier<'a> {
+pub struct ContainingSecret<'a> {
     /// The secret in the file.
     pub id: SecretId,
     /// The queried secret.
@@ -17,7 +17,7 @@ pub struct Carrier<'a> {
     stored: Option<&'a Secret>,
 }
 
-impl<'a> Carrier<'a> {
+impl<'a> ContainingSecret<'a> {
     /// The secret `id` as a carrier of `secret`.
     pub fn new(state: &'a State, id: SecretId, secret: &'a Secret) -> Self {
         Self { id, secret, stored: state.secrets().get(&id) }

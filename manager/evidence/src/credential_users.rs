@@ -7,7 +7,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use keyhole_domain::Version;
 use keyhole_state::{ScopedState, Secret};
 
-use crate::{Caller, Holder, Reason};
+use crate::{Holder, HolderCheck, Reason};
 
 /// The most names in one reason.
 const MAX_NAMES: usize = 5;
@@ -27,7 +27,7 @@ pub fn revocation_blockers(
             Some(version) => holder.version.may_be(version),
             None => holder.version.may_differ_from(secret.current),
         };
-        may_have_it && Caller::Rotator.is_blocked_by(&holder.reason)
+        may_have_it && HolderCheck::Rotator.is_blocked_by(&holder.reason)
     });
     describe(scoped, &holders)
 }

@@ -6,7 +6,7 @@ use keyhole_domain::{NodeId, SecretId, ServiceName, min_level};
 use keyhole_state::{Grant, Revocation, State, Task, TaskAdmission};
 
 use crate::routes::contents_of;
-use crate::{Caller, Reason};
+use crate::{HolderCheck, Reason};
 
 /// What a command has changed.
 #[derive(Debug, Clone)]
@@ -43,18 +43,20 @@ impl Change {
 /// secret: one command may change thousands of secrets on thousands of nodes.
 pub fn awaited_nodes(state: &State, change: &Change) -> BTreeSet<NodeId> {
     let (caller, tasks): (_, Vec<&Task>) = match change {
-        Change::Secrets(secrets) => (Caller::RotationWait, unpinned_tasks(state, secrets)),
-        Change::SecretsOrGrants(secrets) => (Caller::ServiceWait, unpinned_tasks(state, secrets)),
+        Change::Secrets(secrets) => (HolderCheck::RotationWait, unpinned_tasks(state, secrets)),
+        Change::SecretsOrGrants(secrets) => {
+            (HolderCheck::ServiceWait, unpinned_tasks(state, secrets))
+        }
         Change::Services(services)
             if state.level() >= min_level::REVOCATIONS || all_exist(state, services) =>
         {
             let service_ids = services.iter().filter_map(|name| state.service_id(name));
             let tasks = service_ids.flat_map(|service| state.tasks_of_service(service));
-            (Caller::ServiceWait, tasks.collect())
+            (HolderCheck::ServiceWait, tasks.collect())
         }
         // Below cluster level 3, nothing records where a removed service has run.
         Change::Services(_) | Change::Unknown => {
-            (Caller::ServiceWait, state.tasks().values().collect())
+            (HolderCheck::ServiceWait, state.tasks().values().collect())
         }
     };
     let mut nodes = BTreeSet::new();

@@ -9,7 +9,8 @@ use keyhole_state::{LookupIntent, Secret, Service, State};
 
 use crate::routes::{Link, Route, contents_of, grantees, routed_tasks, routes};
 use crate::{
-    Carrier, HeldVersion, Holder, Process, Reason, Reports, SecretReport, TaskReads, UnknownVersion,
+    ContainingSecret, HeldVersion, Holder, Process, Reason, Reports, SecretReport, TaskReads,
+    UnknownVersion,
 };
 
 type Finding = (HeldVersion, Reason);
@@ -22,7 +23,8 @@ pub fn holders(state: &State, reports: &Reports, secret: &Secret) -> Vec<Holder>
     let mut holders = Vec::new();
     for route in &routes {
         let task = if let Link::Task { id, .. } = route.link { Some(id) } else { None };
-        let findings = route_findings(route, Carrier::new(state, route.carrier, secret), reports);
+        let findings =
+            route_findings(route, ContainingSecret::new(state, route.carrier, secret), reports);
         holders.extend(findings.into_iter().map(|(version, reason)| Holder {
             service: route.service_name.to_string(),
             service_id: Some(route.service),
@@ -74,8 +76,11 @@ pub fn reported_holders<'a>(
     };
     let mut holders = Vec::new();
     for secret in secrets.iter().filter_map(|id| state.secrets().get(id)) {
-        let findings =
-            task_findings(reads, Carrier::new(state, carrier, secret), pattern.unwrap_or_default());
+        let findings = task_findings(
+            reads,
+            ContainingSecret::new(state, carrier, secret),
+            pattern.unwrap_or_default(),
+        );
         for finding in findings {
             let holder = service_holder(service, carrier, finding);
             holders.push((secret, Holder { node: Some(node), task: Some(task), ..holder }));
@@ -84,7 +89,7 @@ pub fn reported_holders<'a>(
     holders
 }
 
-fn route_findings(route: &Route, carrier: Carrier<'_>, reports: &Reports) -> Vec<Finding> {
+fn route_findings(route: &Route, carrier: ContainingSecret<'_>, reports: &Reports) -> Vec<Finding> {
     let report = reports.get(&route.node);
     let answer = report.and_then(|report| report.answers.get(&route.carrier));
     let reason = match route.link {
@@ -116,7 +121,11 @@ fn route_findings(route: &Route, carrier: Carrier<'_>, reports: &Reports) -> Vec
     vec![(HeldVersion::Any, reason)]
 }
 
-fn task_findings(reads: &TaskReads, carrier: Carrier<'_>, pattern: ReadPattern) -> Vec<Finding> {
+fn task_findings(
+    reads: &TaskReads,
+    carrier: ContainingSecret<'_>,
+    pattern: ReadPattern,
+) -> Vec<Finding> {
     let mut findings = Vec::new();
     for file in &reads.files {
         let version = file.map_or(Some(HeldVersion::Any), |version| carrier.contents(version));
@@ -160,7 +169,7 @@ fn unclaimed_task_holders(
                 service.and_then(|service| state.read_patterns(service.id).remove(&carrier));
             let findings = task_findings(
                 reads,
-                Carrier::new(state, carrier, secret),
+                ContainingSecret::new(state, carrier, secret),
                 pattern.unwrap_or_default(),
             );
             holders.extend(findings.into_iter().map(|(version, reason)| Holder {
@@ -195,7 +204,7 @@ fn pins_and_copies(
     let histories = read_histories(state, reports, routes);
     let mut holders = Vec::new();
     for (id, service, pattern) in grantees(state, secret.id) {
-        let carrier = Carrier::new(state, id, secret);
+        let carrier = ContainingSecret::new(state, id, secret);
         let grants = service.live_grants().filter(|grant| grant.secret == id);
         let pins: BTreeSet<Version> = grants.filter_map(|grant| grant.pinned).collect();
         let pinned = pins.into_iter().filter_map(|pin| carrier.contents(pin));
@@ -210,7 +219,11 @@ fn pins_and_copies(
     holders
 }
 
-fn copy_findings(history: &ReadHistory, service: &Service, carrier: Carrier<'_>) -> Vec<Finding> {
+fn copy_findings(
+    history: &ReadHistory,
+    service: &Service,
+    carrier: ContainingSecret<'_>,
+) -> Vec<Finding> {
     let mut findings = Vec::new();
     if let Some((_, version)) = history.last
         && let Some(copied) = carrier.contents(version)
@@ -230,7 +243,7 @@ fn copy_findings(history: &ReadHistory, service: &Service, carrier: Carrier<'_>)
 /// Whether any service may have read the current version, directly or in a template's result.
 pub fn is_current_read(state: &State, reports: &Reports, secret: &Secret) -> bool {
     answers(reports).any(|(_, carrier, answer)| {
-        let carrier = Carrier::new(state, carrier, secret);
+        let carrier = ContainingSecret::new(state, carrier, secret);
         let reads =
             answer.service_reads.iter().filter(|read| !carrier.predates_current(read.version));
         let mut versions = reads.filter_map(|read| carrier.contents(read.version));

@@ -5,7 +5,7 @@ use std::collections::BTreeSet;
 use keyhole_domain::{OperatorName, SecretId, Version};
 use keyhole_state::{Secret, State};
 
-use crate::{Caller, Holder};
+use crate::{Holder, HolderCheck};
 
 /// Why a rotation has not made an exposed version useless.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -21,7 +21,7 @@ pub enum StillInUse {
 
 /// Why a version may be known outside the cluster.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub enum KnownTo {
+pub enum RemovedParty {
     /// The operator with this name has written it, and was removed.
     RemovedOperator(String),
     /// A node that was removed has had the secret while this version existed.
@@ -75,14 +75,18 @@ pub fn still_in_use(
     exposed()
         .rfind(|old| {
             holders.iter().any(|holder| {
-                Caller::Exposed.is_blocked_by(&holder.reason) && holder.version.may_be(*old)
+                HolderCheck::Exposed.is_blocked_by(&holder.reason) && holder.version.may_be(*old)
             })
         })
         .map(StillInUse::Held)
 }
 
 /// The removed parties that may know a stored version, according to the state.
-pub fn known_to(state: &State, secret: &Secret, version: Version) -> Vec<KnownTo> {
+pub fn removed_parties_knowing(
+    state: &State,
+    secret: &Secret,
+    version: Version,
+) -> Vec<RemovedParty> {
     let Some(stored) = secret.versions.get(version) else { return Vec::new() };
     let mut parties = Vec::new();
     // A local user is not an operator. Names can be reused, so the creation time matters too.
@@ -91,11 +95,11 @@ pub fn known_to(state: &State, secret: &Secret, version: Version) -> Vec<KnownTo
         if !operators
             .any(|operator| operator.name == author && operator.created_at <= stored.created_at)
         {
-            parties.push(KnownTo::RemovedOperator(author.to_string()));
+            parties.push(RemovedParty::RemovedOperator(author.to_string()));
         }
     }
     if secret.on_removed_node.is_some_and(|newest| version <= newest) {
-        parties.push(KnownTo::RemovedNode);
+        parties.push(RemovedParty::RemovedNode);
     }
     parties
 }

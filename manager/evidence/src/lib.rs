@@ -1,6 +1,6 @@
 //! Answers "who has this secret?" from the replicated state and the reports of nodes.
 //!
-//! [`holders`] lists everything that may have a version, each with a [`Reason`]. [`Caller::effect`]
+//! [`holders`] lists everything that may have a version, each with a [`Reason`]. [`HolderCheck::effect`]
 //! says which reasons block which command. [`nodes_to_poll`] says which nodes to ask first. [`audit`] answers
 //! the same question for the past. [`rollout`] answers "is this service healthy?".
 //!
@@ -25,13 +25,15 @@ pub mod service_file;
 #[cfg(test)]
 mod testing;
 
-pub use caller::{Caller, Effect};
-pub use carrier::Carrier;
+pub use caller::{Effect, HolderCheck};
+pub use carrier::ContainingSecret;
 pub use credential_users::revocation_blockers;
 pub use delivery::{Change, awaited_nodes};
 pub use holder::{HeldVersion, Holder, Reason};
 pub use holders::{holders, is_current_read, reported_holders};
-pub use in_use::{KnownTo, StillInUse, is_any_version_active, known_to, still_in_use};
+pub use in_use::{
+    RemovedParty, StillInUse, is_any_version_active, removed_parties_knowing, still_in_use,
+};
 pub use projects::idle_project_warnings;
 pub use reports::{
     NodeReport, Process, Reports, SecretReport, ServiceRead, TaskReads, UnknownVersion,

@@ -317,7 +317,7 @@ impl World {
         for (node, machine) in &self.machines {
             let in_memory = machine.tasks.values().filter_map(|task| task.memory);
             for version in in_memory.chain(machine.files(None)) {
-                for caller in [Caller::ReadWait, Caller::Rotator] {
+                for caller in [HolderCheck::ReadWait, HolderCheck::Rotator] {
                     let is_listed = holders.iter().any(|holder| {
                         holder.node == Some(*node)
                             && holder.version.may_be(version)

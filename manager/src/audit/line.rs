@@ -4,7 +4,7 @@ use std::num::NonZero;
 
 use keyhole_domain::Timestamp;
 use keyhole_evidence::audit::{
-    CHANGE_START, EventActor, Read, Value, format_time, parse_time, truncate_chars,
+    CHANGE_START, EventActor, Read, SecretVersionRef, format_time, parse_time, truncate_chars,
 };
 use keyhole_wire::chain::{ChainHead, hex, unhex};
 use serde::{Deserialize, Serialize};
@@ -50,7 +50,7 @@ enum Event<'a> {
         action: &'a str,
         /// Each secret with the version that has the value.
         objects: Vec<String>,
-        values: &'a [Value],
+        values: &'a [SecretVersionRef],
     },
     Backup {
         at: String,
@@ -229,7 +229,7 @@ pub(super) fn unlocked(actor: EventActor, program: Option<&str>) -> String {
     json(&Event::Unlocked { at: time(clock::now()), actor, program })
 }
 
-pub(super) fn same_values(actor: EventActor, action: &str, values: &[Value]) -> String {
+pub(super) fn same_values(actor: EventActor, action: &str, values: &[SecretVersionRef]) -> String {
     let objects = values.iter().map(ToString::to_string).collect();
     json(&Event::SameValues { at: time(clock::now()), actor, action, objects, values })
 }

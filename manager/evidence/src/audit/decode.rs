@@ -12,7 +12,7 @@ use super::gap::{Gap, Missing};
 use super::legacy::{self, TextFields};
 use super::parts::PartNumber;
 use super::undo::Undo;
-use super::value::Value;
+use super::value::SecretVersionRef;
 
 /// A decoded line.
 #[derive(Debug)]
@@ -48,7 +48,7 @@ pub struct Read {
     #[serde(default, skip_serializing_if = "is_zero")]
     pub count: u64,
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
-    pub inputs: Vec<Value>,
+    pub inputs: Vec<SecretVersionRef>,
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub secret_id: Option<String>,
     #[serde(default, skip_serializing_if = "Option::is_none")]
@@ -88,12 +88,12 @@ struct EventLine {
     secrets: Vec<String>,
     service: Option<String>,
     #[serde(default)]
-    written: Vec<Value>,
+    written: Vec<SecretVersionRef>,
     #[serde(default)]
     undo: Undo,
     facts: Option<Facts>,
     /// Only in `same_values`.
-    values: Option<Vec<Value>>,
+    values: Option<Vec<SecretVersionRef>>,
     /// Only in `refused`.
     #[serde(default)]
     suppressed: u64,

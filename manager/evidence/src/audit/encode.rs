@@ -13,7 +13,7 @@ use serde::Serialize;
 use super::event::{Event, EventActor, Facts, Format};
 use super::parts::{MAX_LINE_BYTES, PartNumber};
 use super::undo::Undo;
-use super::value::Value;
+use super::value::SecretVersionRef;
 
 /// The prefix of every command's line.
 pub const CHANGE_START: &str = "{\"index\":";
@@ -46,7 +46,7 @@ struct FieldsSince0_3<'a> {
     #[serde(skip_serializing_if = "Vec::is_empty")]
     services: Vec<&'a str>,
     #[serde(skip_serializing_if = "<[_]>::is_empty")]
-    written: &'a [Value],
+    written: &'a [SecretVersionRef],
     #[serde(skip_serializing_if = "Option::is_none")]
     undo: Option<&'a Undo>,
     #[serde(skip_serializing_if = "Option::is_none")]

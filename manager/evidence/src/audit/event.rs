@@ -9,7 +9,7 @@ use keyhole_state::Actor;
 use serde::{Deserialize, Serialize};
 
 use super::undo::Undo;
-use super::value::{SecretRef, Value};
+use super::value::{SecretRef, SecretVersionRef};
 
 /// The length limit for an unauthenticated caller's address.
 const MAX_ADDRESS_CHARS: usize = 500;
@@ -28,7 +28,7 @@ pub struct Event {
     pub action: Cow<'static, str>,
     pub facts: Facts,
     /// The values that the caller has sent.
-    pub written: Vec<Value>,
+    pub written: Vec<SecretVersionRef>,
     /// How the files of tasks have changed.
     pub undo: Undo,
     pub format: Format,
@@ -136,9 +136,9 @@ pub enum Token {
 #[serde(rename_all = "snake_case")]
 pub enum Object {
     Secret(SecretRef),
-    Version(Value),
+    Version(SecretVersionRef),
     /// The caller has sent the value that this version already has.
-    Unchanged(Value),
+    Unchanged(SecretVersionRef),
     Service(ServiceRef),
     Task {
         id: String,
@@ -198,7 +198,7 @@ pub enum ChangeKind {
         task: String,
     },
     /// A command other than a verdict cancelled this canary version.
-    CanaryEnded(Value),
+    CanaryEnded(SecretVersionRef),
     InputDropped(SecretRef),
     Synced {
         item: String,
@@ -315,7 +315,7 @@ impl Event {
         self.facts.refusal.is_none()
     }
 
-    pub(super) fn values_mut(&mut self) -> impl Iterator<Item = &mut Value> {
+    pub(super) fn values_mut(&mut self) -> impl Iterator<Item = &mut SecretVersionRef> {
         let grants = self.undo.grants.iter_mut();
         let granted = grants.flat_map(|change| change.came.iter_mut().chain(&mut change.went));
         granted.chain(&mut self.undo.replaced).chain(&mut self.written)
@@ -359,7 +359,7 @@ impl Object {
         match self {
             Self::Secret(secret) => vec![secret.clone()],
             Self::Version(value) | Self::Unchanged(value) => {
-                value.with_inputs().map(Value::secret_ref).collect()
+                value.with_inputs().map(SecretVersionRef::secret_ref).collect()
             }
             _ => Vec::new(),
         }
@@ -373,7 +373,9 @@ impl Change {
             ChangeKind::Granted(grant) | ChangeKind::Revoked(grant) => {
                 [&grant.secret].into_iter().chain(&grant.inputs).cloned().collect()
             }
-            ChangeKind::CanaryEnded(value) => value.with_inputs().map(Value::secret_ref).collect(),
+            ChangeKind::CanaryEnded(value) => {
+                value.with_inputs().map(SecretVersionRef::secret_ref).collect()
+            }
             ChangeKind::InputDropped(secret) => vec![secret.clone()],
             ChangeKind::Text { secrets, .. } => secrets.clone(),
             _ => Vec::new(),

@@ -9,7 +9,7 @@ use super::event::{
     Change, ChangeKind, Event, Format, MachineRef, Object, Refusal, RefusalKind, Rights, Route,
     ServiceRef, Token,
 };
-use super::value::{SecretRef, Value};
+use super::value::{SecretRef, SecretVersionRef};
 
 /// If a field's plain name was already in use, its source's name was truncated to this length.
 const SOURCE_CHARS_IN_FIELD: usize = 45;
@@ -59,7 +59,7 @@ pub(super) fn recover_facts(event: &mut Event, fields: TextFields) {
 
 /// Returns the name of the secret of which `name` is a field. Legacy lines do not mark fields, but
 /// a field's name starts with the name of its only input.
-pub(super) fn source_of_field(name: &str, inputs: &[Value]) -> Option<String> {
+pub(super) fn source_of_field(name: &str, inputs: &[SecretVersionRef]) -> Option<String> {
     let [input] = inputs else { return None };
     is_named_after(name, &input.secret).then(|| input.secret.clone())
 }
@@ -84,25 +84,29 @@ fn secret_refs(names: &[String]) -> Secrets {
 }
 
 /// Parses `app.env v3 from db v2 and api_key v1`.
-pub(super) fn parse_version(text: &str) -> Option<Value> {
+pub(super) fn parse_version(text: &str) -> Option<SecretVersionRef> {
     let Some((result, inputs)) = text.split_once(" from ") else {
         return parse_plain_version(text);
     };
     let words: Vec<&str> = inputs.split(' ').collect();
     // An input may be called `and`, so the words are counted.
     let inputs = words.chunks(3).map(|input| parse_plain_version(&input.get(..2)?.join(" ")));
-    let inputs: Vec<Value> = inputs.collect::<Option<_>>()?;
+    let inputs: Vec<SecretVersionRef> = inputs.collect::<Option<_>>()?;
     let result = parse_plain_version(result)?;
-    Some(Value { field_of: source_of_field(&result.secret, &inputs), inputs, ..result })
+    Some(SecretVersionRef { field_of: source_of_field(&result.secret, &inputs), inputs, ..result })
 }
 
 /// Parses `db v2`.
-fn parse_plain_version(text: &str) -> Option<Value> {
+fn parse_plain_version(text: &str) -> Option<SecretVersionRef> {
     let (name, version) = text.split_once(" v")?;
     if name.contains(' ') {
         return None;
     }
-    Some(Value { secret: name.into(), version: version.parse().ok()?, ..Value::default() })
+    Some(SecretVersionRef {
+        secret: name.into(),
+        version: version.parse().ok()?,
+        ..SecretVersionRef::default()
+    })
 }
 
 fn parse_object(
@@ -145,7 +149,7 @@ fn parse_secret_object(text: &str, is_first: bool, secrets: &Secrets) -> Object 
     if let Some(value) = parse_version(text) {
         Object::Version(value)
     } else if let Some(secret) = unchanged {
-        Object::Unchanged(Value::new(secret.clone(), Value::UNKNOWN_VERSION))
+        Object::Unchanged(SecretVersionRef::new(secret.clone(), SecretVersionRef::UNKNOWN_VERSION))
     } else if let Some(secret) = secrets.get(text) {
         Object::Secret(secret.clone())
     } else if is_first {
@@ -220,7 +224,7 @@ fn add_ended_canaries(event: &mut Event) {
     if !event.action.starts_with("secret.") || event.action.starts_with("secret.trial-") {
         return;
     }
-    let ended: BTreeMap<&str, &Value> = event
+    let ended: BTreeMap<&str, &SecretVersionRef> = event
         .undo
         .grants
         .iter()
@@ -229,7 +233,7 @@ fn add_ended_canaries(event: &mut Event) {
         .map(|value| (value.id.as_str(), value))
         .collect();
     for value in ended.into_values() {
-        event.facts.secrets.extend(value.with_inputs().map(Value::secret_ref));
+        event.facts.secrets.extend(value.with_inputs().map(SecretVersionRef::secret_ref));
         event.facts.changes.push(ChangeKind::CanaryEnded(value.clone()).into());
     }
 }

@@ -25,7 +25,7 @@ pub use walk::{Cause, DeliverySnapshot};
 use super::decode::{Decoder, Entry, LineKinds};
 use super::event::{EventActor, Facts, MachineRef, Object};
 use super::gap::Gaps;
-use super::value::{SecretRef, Value};
+use super::value::{SecretRef, SecretVersionRef};
 
 /// One manager's audit log.
 pub trait Log {
@@ -122,7 +122,7 @@ impl QueryFilter {
         secrets.iter().any(|secret| self.matches_secret(&secret.name, &secret.id))
     }
 
-    fn matches_value(&self, value: &Value) -> bool {
+    fn matches_value(&self, value: &SecretVersionRef) -> bool {
         self.matches_secret(&value.secret, &value.id)
     }
 

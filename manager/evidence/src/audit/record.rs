@@ -20,7 +20,7 @@ pub(super) use objects::operator_rights;
 use super::event::{
     ChangeKind, Event, EventActor, Facts, Format, Object, Refusal, RefusalKind, ServiceRef,
 };
-use super::value::{SecretRef, Value};
+use super::value::{SecretRef, SecretVersionRef};
 use changes::ChangeList;
 use deliveries::Deliveries;
 
@@ -123,7 +123,7 @@ impl EventDraft {
             if stored.is_none_or(|stored| stored.index != self.event.index) {
                 continue;
             }
-            let Some(value) = Value::stored(state, id, version) else { continue };
+            let Some(value) = SecretVersionRef::stored(state, id, version) else { continue };
             self.secrets.insert(value.secret_ref());
             if value.inputs.is_empty() {
                 self.event.written.push(value);
@@ -139,7 +139,8 @@ impl EventDraft {
             }
             let Some(secret) = SecretRef::lookup(state, id) else { continue };
             self.secrets.insert(secret.clone());
-            self.changes.add(None, ChangeKind::CanaryEnded(Value::new(secret, version.get())));
+            self.changes
+                .add(None, ChangeKind::CanaryEnded(SecretVersionRef::new(secret, version.get())));
         }
     }
 }
@@ -199,7 +200,7 @@ impl ServiceRef {
     }
 }
 
-impl Value {
+impl SecretVersionRef {
     /// A version of an ordinary secret: not a field, and without inputs.
     pub fn plain(id: SecretId, name: &impl ToString, version: Version) -> Self {
         Self::new(SecretRef::named(id, name), version.get())

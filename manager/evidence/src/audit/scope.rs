@@ -6,7 +6,7 @@
 use keyhole_state::Scope;
 
 use super::event::{Change, ChangeKind, Event, Facts, Grant, Object, Route};
-use super::value::{SecretRef, Value};
+use super::value::{SecretRef, SecretVersionRef};
 
 /// Stands for the name of a result outside the scope, if one of its inputs is inside.
 const HIDDEN_RESULT: &str = "(a result outside your scope)";
@@ -21,7 +21,7 @@ impl SecretRef {
     }
 }
 
-impl Value {
+impl SecretVersionRef {
     pub(super) fn is_in(&self, scope: &Scope) -> bool {
         scope.has_secret_named(&self.secret, self.field_of.as_deref())
     }
@@ -159,7 +159,7 @@ impl Event {
         let values = granted.chain(&undo.replaced).chain(&self.written);
         let with_grants = undo.grants.iter().map(|change| &change.service);
         let mut services = with_grants.chain(undo.tasks.iter().map(|count| &count.service));
-        values.flat_map(Value::with_inputs).all(|value| value.is_in(scope))
+        values.flat_map(SecretVersionRef::with_inputs).all(|value| value.is_in(scope))
             && services.all(|service| scope.has_service_named(service))
             && self.facts.clone().restricted(scope).as_ref() == Some(&self.facts)
     }

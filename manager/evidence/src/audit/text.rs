@@ -9,7 +9,7 @@ use std::fmt::{self, Display, Formatter};
 use keyhole_state::local_author;
 
 use super::event::{ChangeKind, Event, EventActor, Grant, Object, Refusal, RefusalKind, Token};
-use super::value::Value;
+use super::value::SecretVersionRef;
 
 impl Event {
     /// One text for each change.
@@ -59,7 +59,7 @@ impl Display for EventActor {
 }
 
 /// Such as `app.env v3 from db v2 and api_key v1`.
-impl Display for Value {
+impl Display for SecretVersionRef {
     fn fmt(&self, f: &mut Formatter<'_>) -> fmt::Result {
         write!(f, "{} v{}", self.secret, self.version)?;
         if !self.inputs.is_empty() {

@@ -3,7 +3,7 @@
 
 use serde::{Deserialize, Serialize};
 
-use super::value::Value;
+use super::value::SecretVersionRef;
 
 /// A change of the number of tasks with files, for one service on one node.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
@@ -24,9 +24,9 @@ pub struct GrantChange {
     /// The service's name.
     pub service: String,
     /// The values that were added.
-    pub came: Vec<Value>,
+    pub came: Vec<SecretVersionRef>,
     /// The values that were removed.
-    pub went: Vec<Value>,
+    pub went: Vec<SecretVersionRef>,
 }
 
 /// How a command has changed what nodes get.
@@ -41,7 +41,7 @@ pub struct Undo {
     pub grants: Vec<GrantChange>,
     /// The versions of granted secrets that were current before.
     #[serde(skip_serializing_if = "Vec::is_empty")]
-    pub replaced: Vec<Value>,
+    pub replaced: Vec<SecretVersionRef>,
 }
 
 impl Undo {

@@ -16,7 +16,7 @@ pub struct SecretRef {
 
 /// A reference to one version of a secret. The audit log never holds a secret's bytes.
 #[derive(Debug, Clone, Default, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
-pub struct Value {
+pub struct SecretVersionRef {
     /// The secret's name.
     pub secret: String,
     pub id: String,
@@ -27,13 +27,13 @@ pub struct Value {
     pub pinned: bool,
     /// The versions from which a template rendered this one.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
-    pub inputs: Vec<Value>,
+    pub inputs: Vec<SecretVersionRef>,
     /// As in [`SecretRef`].
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub field_of: Option<String>,
 }
 
-impl Value {
+impl SecretVersionRef {
     /// Stands in for a version number that is not known. Real versions start at 1.
     pub(crate) const UNKNOWN_VERSION: u64 = 0;
 

@@ -4,7 +4,7 @@
 //! limited in length.
 
 use keyhole_domain::{NodeId, Version};
-use keyhole_evidence::audit::{Read, SecretRef, Value};
+use keyhole_evidence::audit::{Read, SecretRef, SecretVersionRef};
 use keyhole_proto::v1;
 use keyhole_state::{LookupIntent, State};
 use tonic::Status;
@@ -46,7 +46,7 @@ fn audit_event(state: &State, node: NodeId, at: u64, read: &v1::ReportedRead) ->
     // Nodes before 0.4 send only the name.
     let id = read.secret_id.parse().ok().or_else(|| state.secret_id(&read.secret.parse().ok()?));
     let secret = id.and_then(|id| SecretRef::lookup(state, id));
-    let value = id.and_then(|id| Value::stored(state, id, Version::new(read.version)?));
+    let value = id.and_then(|id| SecretVersionRef::stored(state, id, Version::new(read.version)?));
     Read {
         at,
         // A clock that is ahead must not move a read into the future.

@@ -10,7 +10,7 @@ use futures::future::join_all;
 use keyhole_domain::{
     ImportedVersions, Labels, SecretId, SecretName, Timestamp, ValueKey, Version,
 };
-use keyhole_evidence::audit::Value;
+use keyhole_evidence::audit::SecretVersionRef;
 use keyhole_proto::v1;
 use keyhole_secmem::SecretBytes;
 use keyhole_state::plan::apply::{ApplyAction, ExistingSecret, find_existing, labels_with_import};
@@ -176,7 +176,7 @@ struct Changes {
 #[derive(Default)]
 struct EqualValues {
     /// Their versions, for the audit log.
-    versions: Vec<Value>,
+    versions: Vec<SecretVersionRef>,
     /// The versions whose expiry is not recorded yet.
     expiring: Vec<ExpiringVersion>,
 }
@@ -417,11 +417,11 @@ impl ApplyRun<'_> {
             }
             match action {
                 ApplyAction::UpToDate => {
-                    equal.versions.push(Value::plain(id, &secret.name, secret.current));
+                    equal.versions.push(SecretVersionRef::plain(id, &secret.name, secret.current));
                     changes.add_up_to_date(index, secret, expires, request.expires_at != 0, equal);
                 }
                 ApplyAction::KeepUnedited(version) => {
-                    equal.versions.push(Value::plain(id, &secret.name, version));
+                    equal.versions.push(SecretVersionRef::plain(id, &secret.name, version));
                     changes.warnings.forget(id);
                     changes.kept.push(index);
                     changes.unchanged.push((index, unchanged_reply(secret)));

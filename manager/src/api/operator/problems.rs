@@ -3,7 +3,7 @@
 use std::collections::BTreeSet;
 
 use keyhole_domain::{NodeId, SecretId, Timestamp, ValueKey, Verdict, Version};
-use keyhole_evidence::{Caller, revoked_secrets};
+use keyhole_evidence::{HolderCheck, revoked_secrets};
 use keyhole_proto::v1;
 use keyhole_state::problems::{
     ClusterFacts, EXPIRY_WARNING, ManagerFacts, NodePollResult, OldVersionUse, Outage, Problem,
@@ -259,7 +259,7 @@ fn add_answers(state: &State, answers: &NodeAnswers, facts: &mut ProblemFacts) {
             reason: restart.why.clone(),
         }));
         for (secret, holder) in node_reports::reported_holders(state, node, answer) {
-            if !Caller::Status.is_blocked_by(&holder.reason) {
+            if !HolderCheck::Status.is_blocked_by(&holder.reason) {
                 continue;
             }
             let Some(service) = holder.service_id else { continue };

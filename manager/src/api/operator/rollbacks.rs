@@ -1,7 +1,7 @@
 //! Makes stored versions current again, and records the verdicts on canary versions.
 
 use keyhole_domain::{SecretId, ValueKey, Version};
-use keyhole_evidence::{KnownTo, known_to};
+use keyhole_evidence::{RemovedParty, removed_parties_knowing};
 use keyhole_proto::v1;
 use keyhole_state::plan::rollback::{RollbackPlan, decided_canary, split_item_warnings};
 use keyhole_state::{Command, Outcome, Rejection, RotateItem, State};
@@ -112,13 +112,13 @@ fn unchanged(manager: &Manager, by: &By, current: &[ValueKey]) -> AppliedCommand
 fn exposure_warnings(state: &State, id: SecretId, version: Version) -> Vec<(SecretId, String)> {
     let Some(secret) = state.secrets().get(&id) else { return Vec::new() };
     let mut warnings = Vec::new();
-    for known in known_to(state, secret, version) {
+    for known in removed_parties_knowing(state, secret, version) {
         let (who, option) = match known {
-            KnownTo::RemovedOperator(name) => (
+            RemovedParty::RemovedOperator(name) => (
                 format!("was written by the removed operator {name}"),
                 format!("--operator {name}"),
             ),
-            KnownTo::RemovedNode => {
+            RemovedParty::RemovedNode => {
                 ("may have been on a removed node".to_owned(), "--node NODE".to_owned())
             }
         };

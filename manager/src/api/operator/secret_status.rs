@@ -10,7 +10,7 @@ mod rows;
 use std::collections::BTreeSet;
 
 use keyhole_domain::{NodeId, Version};
-use keyhole_evidence::{Caller, Effect, Holder, Reason, nodes_to_poll};
+use keyhole_evidence::{Effect, Holder, HolderCheck, Reason, nodes_to_poll};
 use keyhole_proto::v1::{self, idle_holder};
 use keyhole_state::{LookupIntent, ScopedState, Secret, State, Task};
 use tonic::Status;
@@ -89,7 +89,7 @@ fn idle_holder(
     secret: &Secret,
     holder: &Holder,
 ) -> Option<v1::IdleHolder> {
-    if Caller::ReadWait.effect(&holder.reason) != Effect::Mentioned {
+    if HolderCheck::ReadWait.effect(&holder.reason) != Effect::Mentioned {
         return None;
     }
     let reason = match holder.reason {
@@ -183,7 +183,7 @@ fn old_version(
     secret: &Secret,
     holder: &Holder,
 ) -> Option<v1::OldVersion> {
-    if scoped.secret(secret.id).is_none() || !Caller::Status.is_blocked_by(&holder.reason) {
+    if scoped.secret(secret.id).is_none() || !HolderCheck::Status.is_blocked_by(&holder.reason) {
         return None;
     }
     Some(v1::OldVersion {

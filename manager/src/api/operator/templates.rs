@@ -9,7 +9,7 @@ use std::collections::BTreeMap;
 use keyhole_domain::{
     Labels, ParsedTemplate, Revision, SecretId, SecretName, ValueKey, Version, min_level,
 };
-use keyhole_evidence::audit::Value;
+use keyhole_evidence::audit::SecretVersionRef;
 use keyhole_proto::v1;
 use keyhole_secmem::SecretBytes;
 use keyhole_state::plan::labels::edit_labels;
@@ -165,7 +165,7 @@ fn plan_template(
         manager.audit.record_same_values(
             by.actor(),
             act::ApplySecrets::NAME,
-            &[Value::plain(secret.id, &secret.name, secret.current)],
+            &[SecretVersionRef::plain(secret.id, &secret.name, secret.current)],
         );
         let revision = Some(revision_out(Revision { incarnation, index: secret.index }));
         reply.secret = Some(v1::SecretChanged {

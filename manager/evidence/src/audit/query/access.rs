@@ -10,7 +10,7 @@ use super::walk::{DeliverySnapshot, Subject};
 use super::{Log, Query, QueryResult};
 use crate::audit::event::{ChangeKind, Event, Object};
 use crate::audit::gap::{Gap, Gaps};
-use crate::{Caller, Effect, Holder, Reason};
+use crate::{Effect, Holder, HolderCheck, Reason};
 
 /// A party with current or former access to a secret.
 #[derive(Debug, PartialEq, Eq, PartialOrd, Ord)]
@@ -131,7 +131,7 @@ fn nodes_without_grant(state: &State, scope: &Scope, holders: &[Holder]) -> Vec<
     let mut reasons = BTreeMap::new();
     for holder in holders {
         let Some(node) = holder.node.and_then(|node| state.nodes().get(&node)) else { continue };
-        if Caller::Access.effect(&holder.reason) == Effect::Ignored
+        if HolderCheck::Access.effect(&holder.reason) == Effect::Ignored
             || holder.service_id.is_some_and(|id| state.is_entitled(node.id, id, holder.carrier))
             || !scope.has_service_named(&holder.service)
         {

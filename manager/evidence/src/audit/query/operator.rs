@@ -16,7 +16,7 @@ use super::{Log, Query, matches_node, parse_uid};
 use crate::audit::decode::{Entry, LineKinds};
 use crate::audit::event::{Event, Object, Rights, Route, Token};
 use crate::audit::gap::{Gap, Gaps, Missing};
-use crate::audit::value::{SecretRef, Value};
+use crate::audit::value::{SecretRef, SecretVersionRef};
 
 const UNKNOWN_ROUTES: &str = "has a template or setting of theirs from before cluster level 3, whose line does not say which services it affected";
 const EARLIER_ROUTES: Gap = Gap::new(
@@ -316,7 +316,7 @@ impl OperatorHistory {
         for (secret, removed_at) in &self.removed_secrets {
             let created_at = self.created.get(&secret.id).copied().unwrap_or(0);
             if *removed_at >= first && created_at <= last.at {
-                add(secret.clone(), [Value::UNKNOWN_VERSION].into());
+                add(secret.clone(), [SecretVersionRef::UNKNOWN_VERSION].into());
             }
         }
     }

@@ -8,7 +8,7 @@ use keyhole_state::State;
 use super::{Log, Query, QueryResult, matches_node};
 use crate::audit::decode::{Entry, LineKinds, Read};
 use crate::audit::gap::{Gap, Gaps, Missing};
-use crate::audit::value::Value;
+use crate::audit::value::SecretVersionRef;
 
 const MAX_ROWS: usize = 50_000;
 const DAY_NANOS: u64 = 86_400 * 1_000_000_000;
@@ -82,7 +82,7 @@ impl SecretNames {
         current.map_or(REMOVED_SECRET_ID, |(id, _)| id)
     }
 
-    fn is_reused(&self, read_version: &Value) -> bool {
+    fn is_reused(&self, read_version: &SecretVersionRef) -> bool {
         self.0.get(&read_version.secret).is_some_and(|(id, _)| *id != read_version.id)
     }
 }
@@ -152,7 +152,7 @@ impl Query {
         &self,
         table: &mut ReadTable,
         read: &Read,
-        read_version: &Value,
+        read_version: &SecretVersionRef,
         names: &SecretNames,
     ) {
         for contained in read_version.with_inputs() {
@@ -212,7 +212,7 @@ impl Query {
         &self,
         log: &impl Log,
         names: &SecretNames,
-        mut add_read: impl FnMut(&mut ReadTable, &Read, &Value),
+        mut add_read: impl FnMut(&mut ReadTable, &Read, &SecretVersionRef),
     ) -> io::Result<QueryResult<Vec<ReadRow>>> {
         let filter = &self.filter;
         let since = start_of_day(filter.since);
@@ -262,7 +262,7 @@ impl Query {
 
 impl ReadKey {
     /// A key that identifies only the secret and the service.
-    fn new(read_version: &Value, read: &Read, names: &SecretNames) -> Self {
+    fn new(read_version: &SecretVersionRef, read: &Read, names: &SecretNames) -> Self {
         Self {
             is_name_reused: names.is_reused(read_version),
             secret: read_version.secret.clone(),
@@ -292,9 +292,9 @@ impl ReadKey {
 }
 
 /// Moves the fields that identify the secret and its version out of `read`.
-fn take_version(read: &mut Read, names: &SecretNames) -> Value {
+fn take_version(read: &mut Read, names: &SecretNames) -> SecretVersionRef {
     let id = read.secret_id.take().unwrap_or_else(|| names.id_at(&read.secret, read.at).to_owned());
-    Value {
+    SecretVersionRef {
         secret: std::mem::take(&mut read.secret),
         id,
         version: read.version,

@@ -14,7 +14,7 @@ use super::{QueryFilter, matches_node};
 use crate::audit::event::Route;
 use crate::audit::record::{count_tasks, granted_values};
 use crate::audit::undo::{TaskCount, Undo};
-use crate::audit::value::{SecretRef, Value};
+use crate::audit::value::{SecretRef, SecretVersionRef};
 
 /// Why somebody may know a version.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
@@ -63,7 +63,7 @@ pub(super) struct Findings(pub(super) BTreeMap<Finding, BTreeSet<u64>>);
 
 impl Findings {
     /// Adds a value and its inputs.
-    pub(super) fn add(&mut self, value: &Value, service: Option<&str>, cause: Cause) {
+    pub(super) fn add(&mut self, value: &SecretVersionRef, service: Option<&str>, cause: Cause) {
         for value in value.with_inputs() {
             let finding =
                 Finding { secret: value.secret_ref(), service: service.map(Into::into), cause };
@@ -118,7 +118,7 @@ impl Subject {
     }
 
     /// The cause that exposes a value regardless of its service.
-    fn cause_for_value(&self, value: &Value, index: u64) -> Option<Cause> {
+    fn cause_for_value(&self, value: &SecretVersionRef, index: u64) -> Option<Cause> {
         match self {
             Self::Node(_) | Self::Service(_) => None,
             Self::Secret(filter) => value
@@ -140,7 +140,7 @@ impl Subject {
 #[derive(Debug)]
 pub struct DeliverySnapshot {
     pub(super) index: u64,
-    services: Vec<(String, BTreeSet<Value>)>,
+    services: Vec<(String, BTreeSet<SecretVersionRef>)>,
     tasks: Vec<TaskCount>,
 }
 
@@ -167,7 +167,7 @@ struct PastService {
     /// How many of its tasks have files, on each watched node.
     tasks: BTreeMap<String, i64>,
     /// By the secret's id and the pinned version.
-    values: BTreeMap<(String, Option<u64>), Value>,
+    values: BTreeMap<(String, Option<u64>), SecretVersionRef>,
     /// Whether all of `values` are among the findings.
     is_recorded: bool,
 }
@@ -267,7 +267,7 @@ impl<'a> Walk<'a> {
         }
     }
 
-    fn grant(&mut self, name: &str, value: Value) {
+    fn grant(&mut self, name: &str, value: SecretVersionRef) {
         self.users.entry(value.id.clone()).or_default().insert(name.to_owned());
         let service = self.services.entry(name.to_owned()).or_default();
         let cause = self.index.and_then(|index| {
@@ -300,6 +300,6 @@ impl<'a> Walk<'a> {
     }
 }
 
-fn grant_key(value: &Value) -> (String, Option<u64>) {
+fn grant_key(value: &SecretVersionRef) -> (String, Option<u64>) {
     (value.id.clone(), value.pinned.then_some(value.version))
 }

@@ -8,7 +8,7 @@ use keyhole_domain::{NodeId, SecretId, ServiceId, Version};
 use keyhole_state::{Command, RenderedResult, Service, SourceStep, State, Task, TaskAdmission};
 
 use crate::audit::undo::{GrantChange, TaskCount, Undo};
-use crate::audit::value::Value;
+use crate::audit::value::SecretVersionRef;
 
 /// The part of the state that one command may change.
 #[derive(Default)]
@@ -137,13 +137,13 @@ impl<'a> Footprint<'a> {
 pub(super) struct Deliveries {
     tasks: BTreeMap<(NodeId, ServiceId), TaskCount>,
     services: BTreeMap<ServiceId, Option<ServiceValues>>,
-    current: Vec<Value>,
+    current: Vec<SecretVersionRef>,
 }
 
 #[derive(Debug, Default)]
 struct ServiceValues {
     name: String,
-    values: BTreeSet<Value>,
+    values: BTreeSet<SecretVersionRef>,
 }
 
 impl Deliveries {
@@ -203,13 +203,19 @@ impl ServiceValues {
     }
 }
 
-fn granted_value(state: &State, id: SecretId, pinned: Option<Version>) -> Option<Value> {
+fn granted_value(state: &State, id: SecretId, pinned: Option<Version>) -> Option<SecretVersionRef> {
     let version = pinned.unwrap_or(state.secrets().get(&id)?.current);
-    Some(Value { pinned: pinned.is_some(), ..Value::stored(state, id, version)? })
+    Some(SecretVersionRef {
+        pinned: pinned.is_some(),
+        ..SecretVersionRef::stored(state, id, version)?
+    })
 }
 
 /// The values that some task of a service gets now. The version of a canary counts as pinned.
-pub(in crate::audit) fn granted_values(state: &State, service: &Service) -> BTreeSet<Value> {
+pub(in crate::audit) fn granted_values(
+    state: &State,
+    service: &Service,
+) -> BTreeSet<SecretVersionRef> {
     let mut values = BTreeSet::new();
     for grant in service.live_grants() {
         values.extend(granted_value(state, grant.secret, grant.pinned));

@@ -10,7 +10,7 @@ use keyhole_state::{
 
 use super::deliveries::Footprint;
 use crate::audit::event::{MachineRef, Object, Rights, ServiceRef, Token};
-use crate::audit::value::{SecretRef, Value};
+use crate::audit::value::{SecretRef, SecretVersionRef};
 
 pub(super) fn action(command: &Command) -> Option<&'static str> {
     Some(match command {
@@ -229,7 +229,7 @@ pub(super) fn objects(state: &State, command: &Command) -> Vec<Object> {
 }
 
 fn version(state: &State, id: SecretId, version: Version) -> Object {
-    Object::Version(Value::new(SecretRef::lookup_or_id(state, id), version.get()))
+    Object::Version(SecretVersionRef::new(SecretRef::lookup_or_id(state, id), version.get()))
 }
 
 fn new_versions(items: &[RotateItem]) -> BTreeMap<SecretId, Version> {
@@ -258,10 +258,10 @@ fn result(state: &State, secret: SecretRef, version: Version, inputs: &[ValueKey
     let inputs = inputs
         .iter()
         .filter_map(|key| {
-            Some(Value::new(SecretRef::lookup(state, key.secret)?, key.version.get()))
+            Some(SecretVersionRef::new(SecretRef::lookup(state, key.secret)?, key.version.get()))
         })
         .collect();
-    Object::Version(Value { inputs, ..Value::new(secret, version.get()) })
+    Object::Version(SecretVersionRef { inputs, ..SecretVersionRef::new(secret, version.get()) })
 }
 
 fn written_template(state: &State, new: &NewTemplate) -> Object {
@@ -275,14 +275,20 @@ fn written_template(state: &State, new: &NewTemplate) -> Object {
 
 fn synced(state: &State, items: &[ItemSync], results: &[RenderedResult]) -> Vec<Object> {
     let new = items.iter().flat_map(|sync| &sync.new).map(|field| {
-        Object::Version(Value::new(SecretRef::named(field.id, &field.name), Version::FIRST.get()))
+        Object::Version(SecretVersionRef::new(
+            SecretRef::named(field.id, &field.name),
+            Version::FIRST.get(),
+        ))
     });
     let changed = items
         .iter()
         .flat_map(|sync| &sync.changed)
         .map(|item| version(state, item.id, item.version));
     let same = items.iter().flat_map(|sync| &sync.same).map(|key| {
-        Object::Unchanged(Value::new(SecretRef::lookup_or_id(state, key.secret), key.version.get()))
+        Object::Unchanged(SecretVersionRef::new(
+            SecretRef::lookup_or_id(state, key.secret),
+            key.version.get(),
+        ))
     });
     let results =
         rendered_results(state, &items.iter().flat_map(ItemSync::new_versions).collect(), results);
@@ -295,7 +301,8 @@ fn source_step(state: &State, id: SecretId, step: &SourceStep) -> Vec<Object> {
         Some(rotation) => SecretRef::named(id, &rotation.name),
         None => SecretRef::lookup_or_id(state, id),
     };
-    let numbered = |version: &Version| Object::Version(Value::new(secret.clone(), version.get()));
+    let numbered =
+        |version: &Version| Object::Version(SecretVersionRef::new(secret.clone(), version.get()));
     let credential = |version| {
         let stored = rotation.and_then(|rotation| rotation.credentials.get(version));
         Object::Setting(stored.map(|stored| stored.id.clone()).unwrap_or_default())

@@ -5,7 +5,9 @@
 use std::collections::{BTreeMap, BTreeSet, HashMap};
 
 use keyhole_domain::{HoldKind, NodeId, OnRotate, SecretId, TaskId, Verdict, Version};
-use keyhole_evidence::{Caller, Carrier, HeldVersion, Holder, Reason, UnknownVersion};
+use keyhole_evidence::{
+    ContainingSecret, HeldVersion, Holder, HolderCheck, Reason, UnknownVersion,
+};
 use keyhole_proto::v1;
 use keyhole_state::{ScopedState, Secret, Service, Task, TaskAdmission};
 use keyhole_wire::records::verdict_to_proto;
@@ -36,7 +38,9 @@ pub(super) fn task_rows<'a>(
     holders: &'a [Holder],
 ) -> (Vec<v1::TaskDelivery>, u32) {
     let mut holders_by_row: BTreeMap<RowKey<'_>, Vec<&Holder>> = BTreeMap::new();
-    for holder in holders.iter().filter(|holder| Caller::ReadWait.is_blocked_by(&holder.reason)) {
+    for holder in
+        holders.iter().filter(|holder| HolderCheck::ReadWait.is_blocked_by(&holder.reason))
+    {
         let Holder { node: Some(node), task, carrier, service, .. } = holder else { continue };
         let key = RowKey { node: *node, service, task: *task, carrier: *carrier };
         holders_by_row.entry(key).or_default().push(holder);
@@ -243,7 +247,7 @@ impl<'a> Rows<'a> {
 
     /// The version of the secret in a version of a carrier. 0 stands for none, and for an unknown one.
     fn secret_version(&self, carrier: SecretId, version: u64) -> u64 {
-        let carrier = Carrier::new(self.scoped.state, carrier, self.secret);
+        let carrier = ContainingSecret::new(self.scoped.state, carrier, self.secret);
         let held = Version::new(version).and_then(|version| carrier.contents(version)?.exact());
         held.map_or(0, Version::get)
     }

@@ -6,7 +6,7 @@
 use std::collections::BTreeSet;
 
 use keyhole_domain::{SecretId, ValueKey};
-use keyhole_evidence::audit::Value;
+use keyhole_evidence::audit::SecretVersionRef;
 use keyhole_proto::v1;
 use keyhole_proto::v1::follow_store_reply::Refusal;
 use keyhole_proto::v1::follow_store_request::Write;
@@ -222,10 +222,14 @@ impl SyncPlan {
 
 /// Audits the equal values of items that reach no command. A command's audit event lists its own.
 fn audit_equal_values(manager: &Manager, by: &By, items: &[ComparedItem]) {
-    let equal: Vec<Value> = manager.view(by, |state| {
+    let equal: Vec<SecretVersionRef> = manager.view(by, |state| {
         let keys = items.iter().flat_map(|item| &item.sync.same);
         keys.filter_map(|key| {
-            Some(Value::plain(key.secret, &state.secrets().get(&key.secret)?.name, key.version))
+            Some(SecretVersionRef::plain(
+                key.secret,
+                &state.secrets().get(&key.secret)?.name,
+                key.version,
+            ))
         })
         .collect()
     });
