@@ -2,7 +2,7 @@
 //! versions have to be translated.
 
 use keyhole_domain::{SecretId, Version};
-use keyhole_state::{Ingredient, Secret, State};
+use keyhole_state::{ContainedInput, Secret, State};
 
 use crate::HeldVersion;
 
@@ -34,14 +34,14 @@ impl<'a> ContainingSecret<'a> {
     /// The version of the secret that this version of the carrier contains. A result that was
     /// pruned, or predates its template, may contain any version.
     pub fn contents(self, version: Version) -> Option<HeldVersion> {
-        let ingredient = self.stored.map(|stored| stored.ingredient(version, self.secret.id));
-        match ingredient.unwrap_or(Ingredient::Unknown) {
-            Ingredient::Absent => None,
-            Ingredient::Version(version) => Some(HeldVersion::Exactly(version)),
-            Ingredient::Unknown if self.secret.last == Version::FIRST => {
+        let ingredient = self.stored.map(|stored| stored.contained_input(version, self.secret.id));
+        match ingredient.unwrap_or(ContainedInput::Unknown) {
+            ContainedInput::Absent => None,
+            ContainedInput::Version(version) => Some(HeldVersion::Exactly(version)),
+            ContainedInput::Unknown if self.secret.last == Version::FIRST => {
                 Some(HeldVersion::Exactly(Version::FIRST))
             }
-            Ingredient::Unknown => Some(HeldVersion::Any),
+            ContainedInput::Unknown => Some(HeldVersion::Any),
         }
     }
 }

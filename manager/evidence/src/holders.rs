@@ -72,7 +72,7 @@ pub fn reported_holders<'a>(
 
     let secrets: BTreeSet<SecretId> = match revoked {
         Some(revoked) => contents_of(state, revoked).collect(),
-        None => state.ingredients_of(carrier).map(|secret| secret.id).collect(),
+        None => state.secret_and_inputs(carrier).map(|secret| secret.id).collect(),
     };
     let mut holders = Vec::new();
     for secret in secrets.iter().filter_map(|id| state.secrets().get(id)) {

@@ -19,7 +19,7 @@ pub(crate) fn is_in_project(service: &Service) -> bool {
 pub fn idle_project_warnings(viewer: ScopedState<'_>, secret: SecretId) -> BTreeSet<String> {
     let state = viewer.state;
     state
-        .carriers_of(secret)
+        .secret_and_results(secret)
         .flat_map(|carrier| state.users_of(carrier.id))
         .filter(|service| is_in_project(service) && viewer.service(service.id).is_some())
         .filter(|service| state.tasks_of_service(service.id).next().is_none())

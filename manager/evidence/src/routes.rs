@@ -57,7 +57,7 @@ pub(crate) fn grantees(
     state: &State,
     secret: SecretId,
 ) -> impl Iterator<Item = (SecretId, &Service, ReadPattern)> {
-    state.carriers_of(secret).flat_map(move |carrier| {
+    state.secret_and_results(secret).flat_map(move |carrier| {
         state.users_of(carrier.id).filter_map(|service| {
             let grants = service.live_grants().filter(|grant| grant.secret == carrier.id);
             Some((carrier.id, service, grants.map(|grant| grant.reads).min()?))
@@ -142,6 +142,6 @@ pub(crate) fn contents_of(
     state: &State,
     revoked: &RevokedSecret,
 ) -> impl Iterator<Item = SecretId> {
-    let current = state.ingredients_of(revoked.id).map(|secret| secret.id);
+    let current = state.secret_and_inputs(revoked.id).map(|secret| secret.id);
     current.chain(revoked.inputs.iter().copied())
 }

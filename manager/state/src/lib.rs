@@ -94,5 +94,5 @@ pub use store_keys::{
     StoreReport, UnlockSeal,
 };
 pub use task::{Task, TaskEnd};
-pub use template::{Ingredient, NewTemplate, Template};
+pub use template::{ContainedInput, NewTemplate, Template};
 pub use versions::Versions;

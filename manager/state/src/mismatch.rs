@@ -6,7 +6,7 @@
 use keyhole_domain::{SecretId, ValueKey, Version};
 
 use crate::apply::CommandEffects;
-use crate::{Command, Ingredient, RowKey, ScopedState, Service, State};
+use crate::{Command, ContainedInput, RowKey, ScopedState, Service, State};
 
 /// A certificate and a key that once matched, and no longer do. Both may be in one secret.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -70,8 +70,8 @@ impl State {
             service.live_grants().any(|grant| {
                 self.secrets.get(&grant.secret).is_some_and(|carrier| {
                     let served_version = grant.pinned.unwrap_or(carrier.current);
-                    carrier.ingredient(served_version, value.secret)
-                        == Ingredient::Version(value.version)
+                    carrier.contained_input(served_version, value.secret)
+                        == ContainedInput::Version(value.version)
                 })
             })
         })

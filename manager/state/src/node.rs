@@ -243,11 +243,11 @@ impl State {
         let mut secrets = BTreeSet::new();
         for service in node.served.iter().filter_map(|id| self.services.get(id)) {
             for grant in service.all_grants() {
-                secrets.extend(self.ingredients_of(grant.secret).map(|secret| secret.id));
+                secrets.extend(self.secret_and_inputs(grant.secret).map(|secret| secret.id));
             }
         }
         for revoked in node.revocations.iter().flat_map(|revocation| &revocation.secrets) {
-            secrets.extend(self.ingredients_of(revoked.id).map(|secret| secret.id));
+            secrets.extend(self.secret_and_inputs(revoked.id).map(|secret| secret.id));
             // The template may be gone by now, so the revocation has its own list of inputs.
             secrets.extend(revoked.inputs.iter().copied());
         }

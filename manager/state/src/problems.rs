@@ -32,7 +32,7 @@ const HOUR_NANOS: u64 = 60 * MINUTE_NANOS;
 const DAY_NANOS: u64 = 24 * HOUR_NANOS;
 /// A value or certificate is listed when it expires within this time. Automatic renewal happens
 /// earlier.
-pub const EXPIRY_WARNING: u64 = 14 * DAY_NANOS;
+pub const EXPIRY_WARNING_NANOS: u64 = 14 * DAY_NANOS;
 /// A rotation may be this late.
 const ROTATION_GRACE_NANOS: u64 = 5 * MINUTE_NANOS;
 

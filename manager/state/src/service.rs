@@ -370,9 +370,11 @@ impl State {
     /// The versions of a secret that any grant pins, directly or through a template's result.
     pub fn pinned_versions(&self, secret: SecretId) -> BTreeSet<Version> {
         let mut versions = BTreeSet::new();
-        for carrier in self.carriers_of(secret) {
+        for carrier in self.secret_and_results(secret) {
             for pinned in self.services.pinned_versions(carrier.id) {
-                if let crate::Ingredient::Version(version) = carrier.ingredient(pinned, secret) {
+                if let crate::ContainedInput::Version(version) =
+                    carrier.contained_input(pinned, secret)
+                {
                     versions.insert(version);
                 }
             }

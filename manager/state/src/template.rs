@@ -56,7 +56,7 @@ pub struct NewTemplate {
 
 /// Which version of an input a secret's version contains.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum Ingredient {
+pub enum ContainedInput {
     Version(Version),
     /// It does not contain the input.
     Absent,
@@ -66,21 +66,21 @@ pub enum Ingredient {
 
 impl Secret {
     /// Which version of `input` this secret's `version` contains. `input` may be the secret itself.
-    pub fn ingredient(&self, version: Version, input: SecretId) -> Ingredient {
+    pub fn contained_input(&self, version: Version, input: SecretId) -> ContainedInput {
         if input == self.id {
-            return Ingredient::Version(version);
+            return ContainedInput::Version(version);
         }
-        let Some(stored) = self.versions.get(version) else { return Ingredient::Unknown };
+        let Some(stored) = self.versions.get(version) else { return ContainedInput::Unknown };
         // A version from before the template probably had the input pasted into it.
         if stored.inputs.is_empty() && version != self.current {
-            return Ingredient::Unknown;
+            return ContainedInput::Unknown;
         }
         let found = stored.inputs.iter().find(|key| key.secret == input);
-        found.map_or(Ingredient::Absent, |key| Ingredient::Version(key.version))
+        found.map_or(ContainedInput::Absent, |key| ContainedInput::Version(key.version))
     }
 
     fn contains_input(&self, version: Version, input: SecretId) -> bool {
-        matches!(self.ingredient(version, input), Ingredient::Version(_))
+        matches!(self.contained_input(version, input), ContainedInput::Version(_))
     }
 
     fn current_size(&self) -> u64 {
@@ -102,13 +102,13 @@ impl State {
     }
 
     /// The secrets that may contain this one: itself, and every result ever rendered from it.
-    pub fn carriers_of(&self, secret: SecretId) -> impl Iterator<Item = &Secret> {
+    pub fn secret_and_results(&self, secret: SecretId) -> impl Iterator<Item = &Secret> {
         let results = self.templates.ever_using(secret).map(|template| template.secret);
         [secret].into_iter().chain(results).filter_map(|id| self.secrets.get(&id))
     }
 
     /// The secrets that this one may contain: itself, and its current and former inputs.
-    pub fn ingredients_of(&self, secret: SecretId) -> impl Iterator<Item = &Secret> {
+    pub fn secret_and_inputs(&self, secret: SecretId) -> impl Iterator<Item = &Secret> {
         let inputs = self.template(secret).into_iter().flat_map(Template::all_inputs);
         [secret].into_iter().chain(inputs).filter_map(|id| self.secrets.get(&id))
     }
@@ -344,7 +344,7 @@ impl State {
         }
 
         let mut services = BTreeSet::new();
-        for result in self.carriers_of(id) {
+        for result in self.secret_and_results(id) {
             let is_field = fields.iter().any(|field| field.secret == result.id);
             for service in self.users_of(result.id) {
                 let needs_input = service.all_grants().any(|grant| {
@@ -406,7 +406,7 @@ impl State {
     ) {
         let with_inputs = secrets
             .iter()
-            .flat_map(|id| self.ingredients_of(*id))
+            .flat_map(|id| self.secret_and_inputs(*id))
             .map(|secret| secret.id)
             .collect();
         for id in secrets {

@@ -215,7 +215,7 @@ impl SecretVersionRef {
                 inputs.filter_map(|input| plain(input.secret, input.version.get())).collect()
             }
             None => state
-                .ingredients_of(id)
+                .secret_and_inputs(id)
                 .skip(1)
                 .filter_map(|input| plain(input.id, Self::UNKNOWN_VERSION))
                 .collect(),

@@ -246,7 +246,7 @@ impl<'a> Report<'a> {
 
     fn retry_command(&self) -> Option<String> {
         let Inputs { state, rollout, .. } = self.inputs;
-        let inputs = rollout.secrets.iter().flat_map(|id| state.ingredients_of(*id));
+        let inputs = rollout.secrets.iter().flat_map(|id| state.secret_and_inputs(*id));
         let usable = inputs.filter(|secret| {
             state.template(secret.id).is_none() && self.viewer.secret(secret.id).is_some()
         });

@@ -191,8 +191,10 @@ fn unread_grants(
         let tasks: Vec<_> = live.map(|task| (task.id, task.node)).collect();
         for secret in service.live_grants().filter_map(|grant| scoped.secret(grant.secret)) {
             let names = (service.name.to_string(), secret.name.to_string());
-            let mut ingredients =
-                scoped.state.ingredients_of(secret.id).filter_map(|input| scoped.secret(input.id));
+            let mut ingredients = scoped
+                .state
+                .secret_and_inputs(secret.id)
+                .filter_map(|input| scoped.secret(input.id));
             if !used.contains(&names)
                 && ingredients.any(|input| matches_filter(&query.secret, input.name.as_str()))
             {

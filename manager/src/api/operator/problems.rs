@@ -6,8 +6,8 @@ use keyhole_domain::{NodeId, SecretId, Timestamp, ValueKey, Verdict, Version};
 use keyhole_evidence::{HolderCheck, revoked_secrets};
 use keyhole_proto::v1;
 use keyhole_state::problems::{
-    ClusterFacts, EXPIRY_WARNING, ManagerFacts, NodePollResult, OldVersionUse, Outage, Problem,
-    ProblemFacts, ProblemKind, ProgramExit, RefusedStart, RotatorFacts, SectionFacts,
+    ClusterFacts, EXPIRY_WARNING_NANOS, ManagerFacts, NodePollResult, OldVersionUse, Outage,
+    Problem, ProblemFacts, ProblemKind, ProgramExit, RefusedStart, RotatorFacts, SectionFacts,
     StoppedRestart, TaskWithoutFiles, UnknownVersionUse, problems,
 };
 use keyhole_state::{LookupIntent, Scope, Secret, State};
@@ -230,7 +230,7 @@ async fn add_secrets<A: Action>(
 }
 
 fn add_secret(secret: &Secret, facts: &mut ProblemFacts) {
-    let soon = facts.now.0.saturating_add(EXPIRY_WARNING);
+    let soon = facts.now.0.saturating_add(EXPIRY_WARNING_NANOS);
     for (version, at) in VersionExpiries::from_secret(secret).into_entries() {
         if at.0 <= soon {
             facts.expiries.push((ValueKey { secret: secret.id, version }, at));

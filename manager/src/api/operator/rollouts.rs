@@ -30,7 +30,7 @@ pub(super) async fn status(
             let secret = scoped
                 .find_secret(text, LookupIntent::Show)
                 .map_err(|rejection| rejected(&rejection))?;
-            carriers.extend(scoped.state.carriers_of(secret.id).map(|carrier| carrier.id));
+            carriers.extend(scoped.state.secret_and_results(secret.id).map(|carrier| carrier.id));
         }
         Ok::<_, Status>(affected_services(scoped.state, &carriers))
     })?;
@@ -57,7 +57,10 @@ pub(super) async fn are_healthy<A: OperatorAction>(
     secret: SecretId,
 ) -> bool {
     let services = manager.view(by, |state| {
-        affected_services(state, &state.carriers_of(secret).map(|carrier| carrier.id).collect())
+        affected_services(
+            state,
+            &state.secret_and_results(secret).map(|carrier| carrier.id).collect(),
+        )
     });
     let observed = observe(manager, by, &services, Purpose::Show).await;
     manager.read_scoped(by, |scoped| {

@@ -73,7 +73,7 @@ fn secret_hit(scoped: ScopedState<'_>, secret: &Secret, needle: &str) -> Option<
     // Include the users of results. Otherwise, an input of a template would look unused.
     let users: BTreeSet<_> = scoped
         .state
-        .carriers_of(secret.id)
+        .secret_and_results(secret.id)
         .flat_map(|carrier| scoped.users_of(carrier.id))
         .collect();
     Some(v1::SecretInfo { services: users.into_iter().collect(), ..secrets::info(scoped, secret) })

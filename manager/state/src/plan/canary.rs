@@ -125,7 +125,7 @@ pub fn uncovered_services(
 ) -> BTreeSet<String> {
     let state = scoped.state;
     state
-        .carriers_of(secret)
+        .secret_and_results(secret)
         .flat_map(|carrier| state.users_of(carrier.id))
         .filter(|service| {
             service

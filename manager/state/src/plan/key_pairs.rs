@@ -11,8 +11,11 @@ use crate::{Mismatch, State};
 /// The unchanged secrets that may hold the other half of a pair: those that share a service or a
 /// template with a changed secret.
 pub fn possible_partners(state: &State, changed: &BTreeSet<SecretId>) -> BTreeSet<SecretId> {
-    let carriers: Vec<SecretId> =
-        changed.iter().flat_map(|id| state.carriers_of(*id)).map(|secret| secret.id).collect();
+    let carriers: Vec<SecretId> = changed
+        .iter()
+        .flat_map(|id| state.secret_and_results(*id))
+        .map(|secret| secret.id)
+        .collect();
     let users: BTreeMap<_, _> =
         carriers.iter().flat_map(|id| state.users_of(*id)).map(|user| (user.id, user)).collect();
     users
@@ -20,7 +23,7 @@ pub fn possible_partners(state: &State, changed: &BTreeSet<SecretId>) -> BTreeSe
         .flat_map(|user| user.live_grants())
         .map(|grant| grant.secret)
         .chain(carriers)
-        .flat_map(|id| state.ingredients_of(id))
+        .flat_map(|id| state.secret_and_inputs(id))
         .map(|secret| secret.id)
         // A result follows its inputs, so only an input can be left behind.
         .filter(|id| !changed.contains(id) && state.template(*id).is_none())

@@ -1,12 +1,12 @@
 //! Cluster-wide problems: quorum, managers, certificates, backups and the quota.
 
 use super::{
-    ClusterFacts, Collector, DAY_NANOS, EXPIRY_WARNING, HOUR_NANOS, ManagerFacts, Outage, Problem,
-    ProblemKind, SECOND_NANOS, short_duration,
+    ClusterFacts, Collector, DAY_NANOS, EXPIRY_WARNING_NANOS, HOUR_NANOS, ManagerFacts, Outage,
+    Problem, ProblemKind, SECOND_NANOS, short_duration,
 };
 use crate::{Cluster, ForcedRemoval, ShredProgress};
 
-/// As [`EXPIRY_WARNING`], for the root CA. All machines need new certificates after its replacement.
+/// As [`EXPIRY_WARNING_NANOS`], for the root CA. All machines need new certificates after its replacement.
 const CA_EXPIRY_WARNING_NANOS: u64 = 30 * DAY_NANOS;
 /// A daily backup may take two hours longer than the one before.
 const MAX_BACKUP_AGE_NANOS: u64 = 26 * HOUR_NANOS;
@@ -113,7 +113,7 @@ impl Collector<'_> {
             let expiry = state.access_expiry(operator);
             // Scale the warning period, or a short-lived certificate would always be listed.
             let warning_nanos =
-                EXPIRY_WARNING.min(operator.seconds.saturating_mul(SECOND_NANOS) / 4);
+                EXPIRY_WARNING_NANOS.min(operator.seconds.saturating_mul(SECOND_NANOS) / 4);
             let (detail, command) = if self.has_expired(expiry) {
                 ("remove this operator, and create it again", format!("keyhole operator rm {name}"))
             } else if expiry < certificate_expiry {

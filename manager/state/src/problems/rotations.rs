@@ -66,8 +66,9 @@ impl Collector<'_> {
         };
         if rotator.is_paused {
             let state = self.visible.state;
-            let mut users =
-                state.carriers_of(rotation.secret).flat_map(|carrier| state.users_of(carrier.id));
+            let mut users = state
+                .secret_and_results(rotation.secret)
+                .flat_map(|carrier| state.users_of(carrier.id));
             if !users.any(|service| state.tasks_of_service(service.id).next().is_some()) {
                 return None;
             }

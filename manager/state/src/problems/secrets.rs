@@ -5,10 +5,10 @@ use std::collections::{BTreeMap, BTreeSet};
 use keyhole_domain::{NodeId, SecretId, ServiceId, Version, rollback_command};
 
 use super::{
-    Collector, EXPIRY_WARNING, OldVersionUse, Problem, ProblemKind, UnknownVersionUse,
+    Collector, EXPIRY_WARNING_NANOS, OldVersionUse, Problem, ProblemKind, UnknownVersionUse,
     short_duration, status_command,
 };
-use crate::Ingredient;
+use crate::ContainedInput;
 
 impl Collector<'_> {
     pub(super) fn check_old_versions(&mut self) {
@@ -19,7 +19,7 @@ impl Collector<'_> {
         }
         for (&(secret, service, node), &version) in &oldest {
             // Report an outdated input once, rather than once for each of its results.
-            let has_old_input = self.visible.state.ingredients_of(secret).any(|input| {
+            let has_old_input = self.visible.state.secret_and_inputs(secret).any(|input| {
                 input.id != secret
                     && self.visible.secret(input.id).is_some()
                     && oldest.contains_key(&(input.id, service, node))
@@ -87,7 +87,7 @@ impl Collector<'_> {
         let mut expiring: Vec<_> = self.facts.expiries.iter().collect();
         expiring.sort_by_key(|(_, at)| *at);
         for (value, at) in expiring {
-            if !self.expires_within(EXPIRY_WARNING, *at) {
+            if !self.expires_within(EXPIRY_WARNING_NANOS, *at) {
                 continue;
             }
             let Some(secret) = self.visible.secret(value.secret) else { continue };
@@ -148,12 +148,13 @@ impl Collector<'_> {
     fn services_granted(&self, secret: SecretId, version: Version) -> Vec<ServiceId> {
         let state = self.visible.state;
         let mut services = Vec::new();
-        for carrier in state.carriers_of(secret) {
+        for carrier in state.secret_and_results(secret) {
             for service in state.users_of(carrier.id) {
                 let has_version = service.live_grants().any(|grant| {
                     let granted = grant.pinned.unwrap_or(carrier.current);
                     grant.secret == carrier.id
-                        && carrier.ingredient(granted, secret) == Ingredient::Version(version)
+                        && carrier.contained_input(granted, secret)
+                            == ContainedInput::Version(version)
                 });
                 if has_version {
                     services.push(service.id);

@@ -17,7 +17,7 @@ impl Collector<'_> {
     pub(super) fn services_with(&self, mismatch: &Mismatch) -> BTreeSet<ServiceId> {
         let state = self.visible.state;
         state
-            .carriers_of(mismatch.certificate.secret)
+            .secret_and_results(mismatch.certificate.secret)
             .flat_map(|carrier| state.users_of(carrier.id))
             .filter(|service| state.has_mismatch(service, mismatch))
             .map(|service| service.id)

@@ -229,7 +229,7 @@ impl State {
         let mut secrets: VersionSwitches = if switches.len() <= MAX_SHARED_SECRETS {
             switches.clone()
         } else {
-            let service_secrets = carriers.iter().flat_map(|id| self.ingredients_of(*id));
+            let service_secrets = carriers.iter().flat_map(|id| self.secret_and_inputs(*id));
             service_secrets
                 .filter_map(|secret| Some((secret.id, *switches.get(&secret.id)?)))
                 .collect()
@@ -296,7 +296,7 @@ impl State {
     ) {
         let mut resumed = Vec::new();
         for rollout in self.rollouts.values() {
-            let mut inputs = rollout.secrets.iter().flat_map(|id| self.ingredients_of(*id));
+            let mut inputs = rollout.secrets.iter().flat_map(|id| self.secret_and_inputs(*id));
             if rollout.progress.pause.is_some() && inputs.any(|secret| named.contains(&secret.id)) {
                 resumed.push((rollout.service, rollout.change.secrets.clone()));
             }

@@ -4,7 +4,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::io;
 
 use keyhole_domain::SecretId;
-use keyhole_state::{Ingredient, Node, Role, Scope, Secret, Service, State};
+use keyhole_state::{ContainedInput, Node, Role, Scope, Secret, Service, State};
 
 use super::walk::{DeliverySnapshot, Subject};
 use super::{Log, Query, QueryResult};
@@ -106,12 +106,12 @@ fn eligible_nodes(state: &State, services: &[(&Service, &Secret)]) -> Vec<Access
 /// The services with access to a secret, each with the granted secret that contains it.
 fn grantees(state: &State, secret: SecretId) -> Vec<(&Service, &Secret)> {
     let mut services = Vec::new();
-    for carrier in state.carriers_of(secret) {
+    for carrier in state.secret_and_results(secret) {
         for service in state.users_of(carrier.id) {
             let has_secret = service.live_grants().any(|grant| {
                 let version = grant.pinned.unwrap_or(carrier.current);
                 grant.secret == carrier.id
-                    && carrier.ingredient(version, secret) != Ingredient::Absent
+                    && carrier.contained_input(version, secret) != ContainedInput::Absent
             });
             if has_secret {
                 services.push((service, carrier));
@@ -162,7 +162,7 @@ pub(super) fn access_path(
     let visible = state.scoped_to(scope);
     match role {
         Role::Admin | Role::Writer => state
-            .carriers_of(secret)
+            .secret_and_results(secret)
             .any(|carrier| visible.secret(carrier.id).is_some())
             .then_some("can grant it to a task"),
         Role::Rotator => {

@@ -192,7 +192,8 @@ impl ChangeList {
             let grant = grant(state, request);
             if !others.contains(&grant) {
                 missing.push(grant);
-                self.secrets.extend(state.ingredients_of(request.secret).map(|secret| secret.id));
+                self.secrets
+                    .extend(state.secret_and_inputs(request.secret).map(|secret| secret.id));
             }
         }
         missing
@@ -285,7 +286,7 @@ fn text(text: String) -> ChangeKind {
 
 fn grant(state: &State, request: &GrantRequest) -> Grant {
     let GrantRequest { secret, target, uid, gid, mode, pinned, reads } = request;
-    let inputs = state.ingredients_of(*secret).skip(1);
+    let inputs = state.secret_and_inputs(*secret).skip(1);
     Grant {
         secret: SecretRef::lookup_or_id(state, *secret),
         inputs: inputs.filter_map(|input| SecretRef::lookup(state, input.id)).collect(),

@@ -77,7 +77,7 @@ impl<'a> Rows<'a> {
     ) -> Vec<v1::TaskDelivery> {
         let state = self.scoped.state;
         let mut rows = Vec::new();
-        for carrier in state.carriers_of(self.secret.id) {
+        for carrier in state.secret_and_results(self.secret.id) {
             for service in state.users_of(carrier.id) {
                 for task in state.tasks_of_service(service.id).filter(|task| task.end.is_none()) {
                     let key = RowKey {
