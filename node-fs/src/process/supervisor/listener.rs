@@ -21,14 +21,12 @@ pub(super) struct ControlListener {
 impl ControlListener {
     /// The socket of the last supervisor, if it is still at this path. Otherwise a new one.
     pub(super) fn open(path: &Path, inherited: Option<OwnedFd>) -> Result<Self, ListenerError> {
-        let listener = inherited.map(UnixListener::from);
+        // Close any other socket now. It may be the same file under another path, which `bind` would find in use.
+        let listener = inherited.map(UnixListener::from).filter(|listener| {
+            listener.local_addr().is_ok_and(|address| address.as_pathname() == Some(path))
+        });
         match (listener, std::fs::symlink_metadata(path)) {
-            (Some(listener), Ok(file))
-                if file.file_type().is_socket()
-                    && listener
-                        .local_addr()
-                        .is_ok_and(|address| address.as_pathname() == Some(path)) =>
-            {
+            (Some(listener), Ok(file)) if file.file_type().is_socket() => {
                 Ok(Self { listener, path: path.to_owned(), inode: file.ino() })
             }
             _ => Self::bind(path),
@@ -81,6 +79,16 @@ mod tests {
         assert!(matches!(ControlListener::bind(&path), Err(ListenerError::InUse { .. })));
         drop(listener);
         assert!(!path.exists());
+    }
+
+    #[test]
+    fn an_inherited_socket_under_another_path_is_replaced() {
+        let dir = tempfile::tempdir().unwrap();
+        std::os::unix::fs::symlink(".", dir.path().join("link")).unwrap();
+        let inherited = UnixListener::bind(dir.path().join("link/node.sock")).unwrap();
+        let path = dir.path().join("node.sock");
+        let opened = ControlListener::open(&path, Some(inherited.into())).unwrap();
+        assert_eq!(opened.listener.local_addr().unwrap().as_pathname(), Some(&*path));
     }
 
     #[test]
