@@ -472,7 +472,11 @@ mod tests {
         // The default context is this machine's socket, where a real manager may listen.
         let dir = home.path().join("contexts").display().to_string();
         let argv = ["keyhole", "--context-dir", &dir, "--context", "default", "secret", "ls"];
-        let cli = Cli::from_arg_matches(&Cli::command().get_matches_from(argv)).unwrap();
+        let matches = Cli::command().try_get_matches_from(argv).unwrap();
+        let mut cli = Cli::from_arg_matches(&matches).unwrap();
+        cli.global.choose_manager(&matches).unwrap();
+        assert!(cli.global.host.is_none());
+        assert_eq!(keyhole_client::options::host::MANAGER_SOCKET, "/run/keyhole/manager.sock");
         assert!(ContextStore::selected_context(&cli.global).unwrap().is_none());
     }
 
