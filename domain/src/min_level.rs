@@ -86,3 +86,6 @@ pub const LARGE_MESSAGES: u32 = 3;
 pub const BATCHED_STORE_WRITES: u32 = 3;
 /// A service account can be an operator.
 pub const POD_OPERATORS: u32 = 3;
+/// Audit events are typed. Below this level, a manager may be downgraded to a release that would
+/// not recognise them.
+pub const TYPED_AUDIT_EVENTS: u32 = 3;

@@ -7,7 +7,7 @@ mod routes;
 
 use std::collections::BTreeSet;
 
-use keyhole_domain::{SecretId, ServiceId, Version};
+use keyhole_domain::{SecretId, ServiceId, Version, min_level};
 use keyhole_state::{
     Actor, Command, CommandEffects, Envelope, Rejection, RejectionKind, RowKey, State,
     UnconstrainedPolicy,
@@ -24,9 +24,6 @@ use super::value::{SecretRef, SecretVersionRef};
 use changes::ChangeList;
 use deliveries::Deliveries;
 
-/// Below this cluster level, a manager may be downgraded to a release that would not recognise
-/// typed lines.
-const TYPED_LEVEL: u32 = 3;
 /// The limit for [`Refusal::users`].
 const MAX_USERS: usize = 100;
 
@@ -85,7 +82,7 @@ impl EventDraft {
         command: &Command,
         result: &Result<CommandEffects, Rejection>,
     ) -> Event {
-        let is_typed = state.level() >= TYPED_LEVEL;
+        let is_typed = state.level() >= min_level::TYPED_AUDIT_EVENTS;
         match result {
             Err(rejection) => self.event.facts.refusal = Some(refusal(state, rejection)),
             Ok(effects) => {
