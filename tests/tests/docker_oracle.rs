@@ -103,12 +103,18 @@ impl Engines {
 /// `None` if the container does not run any more.
 fn files_of(docker: &Docker, container: &str) -> Option<ContainerFiles> {
     let output = docker.run(["exec", container, "sh", "-c", LIST]);
-    let file = |line: &str| {
-        let [path, access, bytes] =
-            Vec::from_iter(line.split('|').map(str::to_owned)).try_into().ok()?;
-        Some((path, FileFacts { access, bytes }))
-    };
-    output.stdout.lines().map(file).collect::<Option<_>>().filter(|_| output.code == 0)
+    if output.code != 0 {
+        return None;
+    }
+    output
+        .stdout
+        .lines()
+        .map(|line| {
+            let [path, access, bytes] =
+                Vec::from_iter(line.split('|').map(str::to_owned)).try_into().ok()?;
+            Some((path, FileFacts { access, bytes }))
+        })
+        .collect()
 }
 
 /// What the template says about each running container, word by word.

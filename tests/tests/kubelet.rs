@@ -148,7 +148,11 @@ impl Kubelet {
     }
 
     fn mounts_at(&self, pod: &str) -> usize {
-        mountinfo::read().unwrap().iter().filter(|it| it.mount_point == self.target(pod)).count()
+        mountinfo::read()
+            .unwrap()
+            .iter()
+            .filter(|mount| mount.mount_point == self.target(pod))
+            .count()
     }
 
     fn pods(&self) -> String {
@@ -211,14 +215,18 @@ fn invalid_calls_are_refused_and_leave_nothing() {
         change(&mut request);
         assert_refused(kubelet.send(request), Code::InvalidArgument, words);
     };
-    refused("id is missing", &|it| it.volume_id.clear());
-    refused("target is missing", &|it| it.target_path.clear());
-    refused("no absolute path", &|it| it.target_path += "/../../2/mount");
-    refused("capability", &|it| it.volume_capability = None);
-    refused("names no service", &|it| drop(it.volume_context.remove("service")));
-    refused("\"secret\"", &|it| drop(it.volume_context.insert("secret".into(), "pw".into())));
-    refused("no token", &|it| it.volume_context.retain(|key, _| key == "service"));
-    refused("of another one", &|it| it.target_path = kubelet.target("2").display().to_string());
+    refused("id is missing", &|request| request.volume_id.clear());
+    refused("target is missing", &|request| request.target_path.clear());
+    refused("no absolute path", &|request| request.target_path += "/../../2/mount");
+    refused("capability", &|request| request.volume_capability = None);
+    refused("names no service", &|request| drop(request.volume_context.remove("service")));
+    refused("\"secret\"", &|request| {
+        drop(request.volume_context.insert("secret".into(), "pw".into()))
+    });
+    refused("no token", &|request| request.volume_context.retain(|key, _| key == "service"));
+    refused("of another one", &|request| {
+        request.target_path = kubelet.target("2").display().to_string()
+    });
     assert_refused(kubelet.unpublish(Path::new("")), Code::InvalidArgument, "target");
     assert_refused(kubelet.publish("1", "wbe", "shop/web"), Code::NotFound, "wbe");
     assert_eq!((kubelet.mounts_at("1"), kubelet.pods().as_str()), (0, ""));

@@ -355,6 +355,9 @@ impl Model {
         let admitted = node.availability != Availability::Drain
             && spec.zones.iter().all(fits)
             && !(self.deny && spec.zones.is_empty());
+        if !admitted {
+            return Default::default();
+        }
         let file = |(secret, target, uid, pinned): &Granted| {
             let booked = &self.secrets[secret];
             let version = pinned.unwrap_or(booked.current);
@@ -362,8 +365,7 @@ impl Model {
             let file = File { secret: *secret, version, size, uid: *uid };
             (TARGETS[*target].to_owned(), file)
         };
-        let grants = spec.grants.iter().filter(|_| admitted);
-        grants.map(file).collect()
+        spec.grants.iter().map(file).collect()
     }
 }
 

@@ -36,11 +36,11 @@ impl SyncFixture {
         fs::write(&source, SOURCE).unwrap();
         fs::set_permissions(source, PermissionsExt::from_mode(0o755)).unwrap();
         let env = ["FOLDER", "HOME"].map(|name| (name, dir.display().to_string())).to_vec();
-        let follower = Self { machine, dir, env };
+        let fixture = Self { machine, dir, env };
         let create = "operator create rotator --role rotator --secrets shop.* --out".split(' ');
-        follower.machine.cluster.ok(create.chain([follower.path("operator").as_str()]));
-        follower.configure("source = 'own'");
-        follower
+        fixture.machine.cluster.ok(create.chain([fixture.path("operator").as_str()]));
+        fixture.configure("source = 'own'");
+        fixture
     }
 
     pub(super) fn path(&self, name: &str) -> String {

@@ -115,7 +115,7 @@ fn a_dead_worker_or_mounter_loses_no_rotation() {
             let worker = machine.node.worker().unwrap();
             // A worker starts its mounter when it needs one for the first time.
             let mounter = mounter(Path::new(&format!("/proc/{worker}/task")));
-            let killed = mounter.filter(|_| turn % 2 == 1).unwrap_or(worker);
+            let killed = if turn % 2 == 1 { mounter.unwrap_or(worker) } else { worker };
             let pid = rustix::process::Pid::from_raw(killed).unwrap();
             // The node gets the rotation at about the same time.
             let value = format!("turn {turn}");

@@ -327,7 +327,12 @@ fn syslog_has_each_line_once_and_does_not_wait_for_the_disk() {
 #[test]
 fn the_first_refusal_after_a_flood_has_a_line_that_counts_the_others() {
     let mut bucket = TokenBucket::new(Instant::now(), KNOWN_CALLER_INTERVAL);
-    let flood = (0..1000).filter(|_| bucket.take(bucket.refilled_at).is_none()).count();
+    let mut flood = 0;
+    for _ in 0..1000 {
+        if bucket.take(bucket.refilled_at).is_none() {
+            flood += 1;
+        }
+    }
     assert_eq!(flood, 1000 - BURST as usize);
     let later = bucket.refilled_at + Duration::from_secs(1);
     assert_eq!(bucket.take(later), Some(flood as u64));

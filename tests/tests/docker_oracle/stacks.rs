@@ -134,12 +134,12 @@ fn settled(docker: &Docker) -> Result<Vec<(String, ContainerFiles)>, String> {
         }
         replicas += own.len();
     }
+    if replicas != containers.len() {
+        return Err(format!("{containers:?}"));
+    }
     let files =
         containers.iter().map(|words| Some((words[2].clone(), files_of(docker, &words[1])?)));
-    files
-        .collect::<Option<_>>()
-        .filter(|_| replicas == containers.len())
-        .ok_or_else(|| format!("{containers:?}"))
+    files.collect::<Option<_>>().ok_or_else(|| format!("{containers:?}"))
 }
 
 fn run_seeds(first: u64) {
