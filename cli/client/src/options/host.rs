@@ -5,7 +5,7 @@ use std::path::PathBuf;
 use std::str::FromStr;
 
 /// Default path of the manager's socket.
-pub(crate) const MANAGER_SOCKET: &str = "/run/keyhole/manager.sock";
+pub const MANAGER_SOCKET: &str = "/run/keyhole/manager.sock";
 /// The manager's default socket, in the form that `--host` takes.
 pub const MANAGER_HOST: &str = "unix:///run/keyhole/manager.sock";
 /// Default path of the node's socket.
