@@ -17,6 +17,7 @@ mod delivery;
 mod holder;
 mod holders;
 mod in_use;
+mod outdated;
 mod projects;
 mod reports;
 pub mod rollout;
@@ -34,6 +35,7 @@ pub use holders::{holders, is_current_read, reported_holders};
 pub use in_use::{
     RemovedParty, StillInUse, is_any_version_active, removed_parties_knowing, still_in_use,
 };
+pub use outdated::{outdated_processes, outdated_verdict};
 pub use projects::idle_project_warnings;
 pub use reports::{
     NodeReport, Process, Reports, SecretReport, ServiceRead, TaskReads, UnknownVersion,

@@ -6,7 +6,8 @@ use std::collections::{BTreeMap, BTreeSet, HashMap};
 
 use keyhole_domain::{HoldKind, NodeId, OnRotate, SecretId, TaskId, Verdict, Version};
 use keyhole_evidence::{
-    ContainingSecret, HeldVersion, Holder, HolderCheck, Reason, UnknownVersion,
+    ContainingSecret, HeldVersion, Holder, HolderCheck, Reason, UnknownVersion, outdated_processes,
+    outdated_verdict,
 };
 use keyhole_proto::v1;
 use keyhole_state::{ScopedState, Secret, Service, Task, TaskAdmission};
@@ -207,19 +208,9 @@ impl<'a> Rows<'a> {
         }
         // In a task without files, the current version does not count as outdated.
         let wanted = Version::new(row.version).unwrap_or(self.secret.current);
-        let others = holders.iter().filter(|holder| holder.version != HeldVersion::Exactly(wanted));
-        reads.holders = others
-            .filter_map(|holder| match &holder.reason {
-                Reason::Process(process) => process_out(process),
-                _ => None,
-            })
-            .collect();
-
-        let verdict = match (reads.holders.is_empty(), &doubt) {
-            (false, _) => Verdict::Yes,
-            (true, Some(_)) => Verdict::Unknown,
-            (true, None) => Verdict::No,
-        };
+        let outdated = outdated_processes(holders, wanted);
+        let verdict = outdated_verdict(&outdated, doubt.is_some());
+        reads.holders = outdated.into_iter().filter_map(process_out).collect();
         row.set_outdated(verdict_to_proto(verdict));
         // An older CLI knows no verdict. To it, reads without holders would mean "nobody".
         row.reads = (verdict != Verdict::Unknown).then_some(reads);
