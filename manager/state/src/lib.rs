@@ -84,7 +84,7 @@ pub use rollout::{
 pub use rotation::{Credential, CredentialStatus, Rotation, RotationRequest, SourceStep};
 pub use row::{Row, RowKey};
 pub use scope::{Pattern, Scope, ScopeError, ScopedState};
-pub use search::SearchPage;
+pub use search::{SearchPage, SearchText};
 pub use secret::{SealedValue, Secret, SecretVersion};
 pub use service::{Grant, Service, ServiceRequest, ServiceSpec};
 pub use service_batch::ServiceChange;

@@ -3,7 +3,27 @@
 //! Invariant: the cursor for the next page is the key of a hit, because any other key may be outside
 //! the caller's scope.
 
+use std::collections::BTreeMap;
+
 const MAX_LIMIT: u32 = 1000;
+
+/// What to search for: a part of a name or of a label's `KEY=VALUE`, in any case.
+#[derive(Debug)]
+pub struct SearchText(String);
+
+impl SearchText {
+    pub fn new(text: &str) -> Self {
+        Self(text.to_lowercase())
+    }
+
+    pub fn matches_name(&self, name: &str) -> bool {
+        name.to_lowercase().contains(&self.0)
+    }
+
+    pub fn matches_labels(&self, labels: &BTreeMap<String, String>) -> bool {
+        labels.iter().any(|(key, value)| self.matches_name(&format!("{key}={value}")))
+    }
+}
 
 #[derive(Debug)]
 pub struct SearchPage<R> {
@@ -62,6 +82,14 @@ impl<R> SearchPage<R> {
 mod tests {
 
     use super::*;
+
+    #[test]
+    fn a_text_matches_part_of_a_name_or_label_in_any_case() {
+        let labels = [("team".to_owned(), "Shop".to_owned())].into();
+        assert!(SearchText::new("PASS").matches_name("db_password"));
+        assert!(SearchText::new("m=sh").matches_labels(&labels));
+        assert!(!SearchText::new("blog").matches_labels(&labels));
+    }
 
     #[test]
     fn the_cursor_is_the_last_hit_of_a_full_page() {

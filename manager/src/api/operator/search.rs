@@ -7,7 +7,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use keyhole_domain::Labels;
 use keyhole_proto::v1;
 use keyhole_proto::v1::search_request::Of;
-use keyhole_state::{Node, ScopedState, SearchPage, Secret, Service, State};
+use keyhole_state::{Node, ScopedState, SearchPage, SearchText, Secret, Service, State};
 use tonic::Status;
 
 use super::{nodes, secrets, services};
@@ -24,7 +24,7 @@ pub(super) async fn search(
     by: &By,
     request: v1::SearchRequest,
 ) -> Result<v1::SearchResults, Status> {
-    let needle = request.text.to_lowercase();
+    let needle = SearchText::new(&request.text);
     let mut found = v1::SearchResults::default();
     match request.of() {
         Of::Secrets => {
@@ -65,7 +65,11 @@ pub(super) async fn search(
     Ok(found)
 }
 
-fn secret_hit(scoped: ScopedState<'_>, secret: &Secret, needle: &str) -> Option<v1::SecretInfo> {
+fn secret_hit(
+    scoped: ScopedState<'_>,
+    secret: &Secret,
+    needle: &SearchText,
+) -> Option<v1::SecretInfo> {
     if scoped.secret(secret.id).is_none() || !is_match(needle, secret.name.as_str(), &secret.labels)
     {
         return None;
@@ -82,7 +86,7 @@ fn secret_hit(scoped: ScopedState<'_>, secret: &Secret, needle: &str) -> Option<
 fn service_hit(
     scoped: ScopedState<'_>,
     service: &Service,
-    needle: &str,
+    needle: &SearchText,
 ) -> Option<v1::ServiceInfo> {
     if scoped.service(service.id).is_none()
         || !is_match(needle, service.name.as_str(), &service.spec.labels)
@@ -93,7 +97,11 @@ fn service_hit(
 }
 
 /// Returns the matching nodes by their cursor. It includes the id, because names are not unique.
-fn matching_nodes<'a>(state: &'a State, after: &str, needle: &str) -> BTreeMap<String, &'a Node> {
+fn matching_nodes<'a>(
+    state: &'a State,
+    after: &str,
+    needle: &SearchText,
+) -> BTreeMap<String, &'a Node> {
     state
         .nodes()
         .values()
@@ -104,12 +112,8 @@ fn matching_nodes<'a>(state: &'a State, after: &str, needle: &str) -> BTreeMap<S
         .collect()
 }
 
-/// `needle` must be in lower case.
-fn is_match(needle: &str, name: &str, labels: &Labels) -> bool {
-    name.to_lowercase().contains(needle)
-        || labels::visible(labels)
-            .iter()
-            .any(|(key, value)| format!("{key}={value}").to_lowercase().contains(needle))
+fn is_match(needle: &SearchText, name: &str, labels: &Labels) -> bool {
+    needle.matches_name(name) || needle.matches_labels(&labels::visible(labels))
 }
 
 /// Returns the hits of one page, and the cursor field of the reply.
