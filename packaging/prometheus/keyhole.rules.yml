@@ -1,8 +1,8 @@
 # Alerts for Keyhole. docs/METRICS.md explains the metrics. Scrape the managers and nodes of each cluster under a `job` of
 # their own, because the alerts for a whole cluster combine what has the same job.
 #
-# severity: page    somebody has to act now
-#           warning somebody has to act within a few days
+# severity: page    act now; `keyhole status --format json` and the web UI call this "critical"
+#           warning act within a few days
 groups:
   # One alert for each kind of line in `keyhole status`.
   - name: keyhole-problems
@@ -126,7 +126,7 @@ groups:
       - alert: KeyholeManagerCannotRestart
         expr: max by (job) (keyhole_problems{kind="next_start"}) > 0
         for: 1m
-        labels: {severity: critical}
+        labels: {severity: page}
         annotations:
           summary: "A manager of {{ $labels.job }} may not start again; do not restart it"
           description: "To save its data while it runs, follow: keyhole status"

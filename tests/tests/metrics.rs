@@ -6,7 +6,7 @@ use std::net::{SocketAddr, TcpListener, TcpStream};
 use std::path::Path;
 use std::process::{Command, Stdio};
 
-use keyhole_state::problems::{Problem, ProblemKind};
+use keyhole_state::problems::{ProblemKind, Severity};
 use keyhole_tests::{Cluster, Node, NodeOptions, free_address, wait};
 use regex::Regex;
 use rustix::process::Signal;
@@ -158,17 +158,27 @@ fn the_alerts_and_the_dashboard_are_valid_and_use_what_the_daemons_report() {
         reported.extend(samples.filter_map(|line| Some(line.split(['{', ' ']).next()?.to_owned())));
     }
     let rules = std::fs::read_to_string(RULES).unwrap();
-    let all = rules.clone() + &checked_dashboard(node.test_env().dir());
+    let all = rules + &checked_dashboard(node.test_env().dir());
     let used: BTreeSet<_> =
         Regex::new(r"keyhole_\w+").unwrap().find_iter(&all).map(|found| found.as_str()).collect();
     let missing: Vec<_> = used.iter().filter(|name| !reported.contains(**name)).collect();
     assert!(used.len() >= 18 && missing.is_empty(), "{missing:?} of {used:?} in {reported:?}");
-    let is_note = |kind| Problem::new(kind, "", "", "").exit_code() == 0;
-    for kind in
-        ProblemKind::ALL.iter().filter(|kind| !is_note(**kind) && **kind != ProblemKind::NotShown)
-    {
+}
+
+#[test]
+fn each_alert_has_the_severity_of_its_problem() {
+    let rules = std::fs::read_to_string(RULES).unwrap();
+    let label = Regex::new(r"severity: (\w+)").unwrap();
+    for kind in ProblemKind::ALL {
         let metric = format!("keyhole_problems{{kind=\"{}\"}}", kind.as_str());
-        assert!(rules.contains(&metric), "no alert has {metric}");
+        let alert = rules.split("- alert:").find(|alert| alert.contains(&metric));
+        let found = alert.map(|alert| label.captures(alert).unwrap()[1].to_owned());
+        let expected = match kind.severity() {
+            Severity::Critical => Some("page"),
+            Severity::Warning => Some("warning"),
+            Severity::Note => None,
+        };
+        assert_eq!(found.as_deref(), expected, "{metric}");
     }
 }
 

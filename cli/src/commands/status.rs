@@ -8,7 +8,7 @@ use std::collections::BTreeMap;
 use clap::Args;
 use keyhole_client::manager::ManagerClient;
 use keyhole_client::options::global::GlobalOptions;
-use keyhole_manager::problems::{ProblemKind, short_duration};
+use keyhole_manager::problems::{ProblemKind, Severity, short_duration};
 use keyhole_proto::v1;
 use keyhole_terminal::console::{Console, OutputFormat};
 use keyhole_terminal::failure::Failure;
@@ -279,7 +279,15 @@ fn problem_datum(problem: &v1::Problem) -> Datum {
         ("Text", (&problem.text).into()),
         ("Command", (&problem.command).into()),
         ("At", optional_time(problem.at)),
+        ("Severity", severity(problem).as_str().into()),
     ])
+}
+
+pub(super) fn severity(problem: &v1::Problem) -> Severity {
+    // Managers before 0.4 send only the kind.
+    Severity::parse(&problem.severity)
+        .or_else(|| ProblemKind::parse(&problem.kind).map(ProblemKind::severity))
+        .unwrap_or(Severity::Warning)
 }
 
 fn has_kind(problem: &v1::Problem, kinds: &[ProblemKind]) -> bool {

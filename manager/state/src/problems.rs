@@ -24,7 +24,7 @@ pub use facts::{
     ClusterFacts, ManagerFacts, NodePollResult, OldVersionUse, Outage, ProblemFacts, ProgramExit,
     RefusedStart, RotatorFacts, SectionFacts, StoppedRestart, TaskWithoutFiles, UnknownVersionUse,
 };
-pub use kind::{Problem, ProblemKind};
+pub use kind::{Problem, ProblemKind, Severity};
 
 const SECOND_NANOS: u64 = 1_000_000_000;
 const MINUTE_NANOS: u64 = 60 * SECOND_NANOS;
@@ -67,7 +67,7 @@ pub fn problems(visible: ScopedState<'_>, facts: &ProblemFacts) -> Vec<Problem> 
         collector.check_unused();
     }
     let mut problems = collector.problems;
-    problems.sort_by_key(|problem| problem.kind);
+    problems.sort_by_key(|problem| (problem.kind.severity(), problem.kind));
     problems
 }
 

@@ -109,6 +109,7 @@ pub fn problem_out(problem: keyhole_state::problems::Problem) -> v1::Problem {
     v1::Problem {
         kind: problem.kind.as_str().to_owned(),
         heading: problem.kind.heading().to_owned(),
+        severity: problem.kind.severity().as_str().to_owned(),
         exit_code: problem.exit_code().into(),
         subject: problem.subject.to_owned(),
         name: problem.name,

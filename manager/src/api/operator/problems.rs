@@ -168,11 +168,7 @@ fn manager_facts(manager: &v1::ManagerInfo) -> ManagerFacts {
 
 fn reported_by(manager: &v1::ManagerInfo, problem: &v1::Problem) -> Problem {
     // A newer manager may know more kinds.
-    let kind = ProblemKind::ALL
-        .iter()
-        .copied()
-        .find(|kind| kind.as_str() == problem.kind)
-        .unwrap_or(ProblemKind::Cluster);
+    let kind = ProblemKind::parse(&problem.kind).unwrap_or(ProblemKind::Cluster);
     Problem::new(kind, &manager.hostname, &problem.text, &problem.command)
 }
 

@@ -2,9 +2,36 @@
 
 use keyhole_domain::{Timestamp, Version};
 
+/// How urgent a problem is, most urgent first.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+pub enum Severity {
+    /// Applications or data are at risk now, so its alert pages.
+    Critical,
+    /// It can wait for the morning.
+    Warning,
+    /// It may be deliberate, so it has no alert.
+    Note,
+}
+
+impl Severity {
+    pub fn as_str(self) -> &'static str {
+        match self {
+            Self::Critical => "critical",
+            Self::Warning => "warning",
+            Self::Note => "note",
+        }
+    }
+
+    pub fn parse(word: &str) -> Option<Self> {
+        [Self::Critical, Self::Warning, Self::Note]
+            .into_iter()
+            .find(|severity| severity.as_str() == word)
+    }
+}
+
 macro_rules! kinds {
-    ($($(#[$doc:meta])* $kind:ident $word:literal $heading:literal;)*) => {
-        /// The kinds of problems, most severe first.
+    ($($(#[$doc:meta])* $kind:ident $word:literal $heading:literal $severity:ident;)*) => {
+        /// The kinds of problems. Within one severity, they are listed in this order.
         #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
         pub enum ProblemKind {
             $($(#[$doc])* $kind,)*
@@ -20,6 +47,17 @@ macro_rules! kinds {
                 }
             }
 
+            pub fn severity(self) -> Severity {
+                match self {
+                    $(Self::$kind => Severity::$severity,)*
+                }
+            }
+
+            /// `None` for a kind that only a newer manager knows.
+            pub fn parse(word: &str) -> Option<Self> {
+                Self::ALL.iter().copied().find(|kind| kind.as_str() == word)
+            }
+
             /// The beginning of the line in `keyhole status`.
             pub fn heading(self) -> &'static str {
                 match self {
@@ -32,75 +70,75 @@ macro_rules! kinds {
 
 kinds! {
     /// The manager waits for its unlock key.
-    Locked "locked" "CLUSTER";
+    Locked "locked" "CLUSTER" Critical;
     /// Nothing can be changed.
-    NoQuorum "no_quorum" "CLUSTER";
+    NoQuorum "no_quorum" "CLUSTER" Critical;
     /// The cluster works, but is degraded.
-    Cluster "cluster" "CLUSTER";
+    Cluster "cluster" "CLUSTER" Warning;
     /// A running manager would fail to restart, or not restart as intended.
-    NextStart "next_start" "NEXT START";
+    NextStart "next_start" "NEXT START" Critical;
     /// Running tasks have lost their files, or wait for them.
-    NoFiles "no_files" "NO FILES";
+    NoFiles "no_files" "NO FILES" Critical;
     /// Tasks have crashed or turned unhealthy after a change.
-    TasksFailing "tasks_end" "TASKS END";
+    TasksFailing "tasks_end" "TASKS END" Critical;
     /// `--on-rotate restart` has stopped, or cannot restart a task.
-    Restart "restart" "RESTART";
+    Restart "restart" "RESTART" Warning;
     /// A certificate does not match its key.
-    Mismatch "mismatch" "MISMATCH";
+    Mismatch "mismatch" "MISMATCH" Warning;
     /// A task was refused its start.
-    Refused "refused" "REFUSED";
+    Refused "refused" "REFUSED" Warning;
     /// Tasks are being restarted for a new version.
-    Rollout "rollout" "ROLLOUT";
+    Rollout "rollout" "ROLLOUT" Warning;
     /// A value in use or a certificate has expired.
-    Expired "ended" "ENDED";
+    Expired "ended" "ENDED" Critical;
     /// A manager does not answer.
-    ManagerUnreachable "manager_away" "AWAY";
+    ManagerUnreachable "manager_away" "AWAY" Warning;
     /// A node is not connected.
-    NodeOffline "node_away" "AWAY";
+    NodeOffline "node_away" "AWAY" Warning;
     /// Something could not be checked.
-    Unknown "not_known" "NOT KNOWN";
+    Unknown "not_known" "NOT KNOWN" Warning;
     /// A rotation at the source fails, is late, or has no rotator.
-    Rotation "rotation" "ROTATION";
+    Rotation "rotation" "ROTATION" Warning;
     /// A canary version has no verdict yet.
-    Canary "trial" "ON TRIAL";
+    Canary "trial" "ON TRIAL" Warning;
     /// Secrets may differ from those of their external store.
-    Sync "sync" "SYNC";
+    Sync "sync" "SYNC" Warning;
     /// A manager's database is not encrypted with the current keys.
-    Store "store" "STORE";
+    Store "store" "STORE" Warning;
     /// A shred is not finished.
-    Shred "shred" "SHRED";
+    Shred "shred" "SHRED" Warning;
     /// The quota is nearly used up.
-    Quota "quota" "QUOTA";
+    Quota "quota" "QUOTA" Critical;
     /// There is no recent backup.
-    Backup "backup" "BACKUP";
+    Backup "backup" "BACKUP" Warning;
     /// A program has an old version.
-    StillInUse "still_in_use" "STILL IN USE";
+    StillInUse "still_in_use" "STILL IN USE" Warning;
     /// The root CA expires soon, or has expired.
-    RootCa "root_ca" "ENDS SOON";
+    RootCa "root_ca" "ENDS SOON" Warning;
     /// A value in use or a certificate expires soon, or its CA will soon be distrusted.
-    ExpiresSoon "ends_soon" "ENDS SOON";
+    ExpiresSoon "ends_soon" "ENDS SOON" Warning;
     /// No login with a new credential has been seen. This is only a note, because short logins are
     /// missed.
-    NoLogin "no_login" "NO LOGIN";
-    /// A sync works, but has a warning, or one of its secrets was rolled back. This is only a note.
-    SyncNote "sync_note" "SYNC NOTE";
-    /// A node has joined under the name of a forcibly removed one. This is only a note.
-    Rejoined "rejoined" "REJOINED";
-    /// A restore has turned autolock off. This is only a note.
-    KeyFile "key_file" "KEY FILE";
-    /// A packaged manager or rotator runs as root. This is only a note.
-    NoSandbox "no_sandbox" "NO SANDBOX";
-    /// A manager needs manual intervention after a reboot. This is only a note.
-    ManualStart "manual_start" "MANUAL START";
-    /// No node meets the constraints of a service. This is only a note.
-    NoNode "no_node" "NO NODE";
-    /// Some secrets are not used by any service. This is only a note.
-    Unused "not_used" "NOT USED";
+    NoLogin "no_login" "NO LOGIN" Note;
+    /// A sync works, but has a warning, or one of its secrets was rolled back.
+    SyncNote "sync_note" "SYNC NOTE" Note;
+    /// A node has joined under the name of a forcibly removed one.
+    Rejoined "rejoined" "REJOINED" Note;
+    /// A restore has turned autolock off.
+    KeyFile "key_file" "KEY FILE" Note;
+    /// A packaged manager or rotator runs as root.
+    NoSandbox "no_sandbox" "NO SANDBOX" Note;
+    /// A manager needs manual intervention after a reboot.
+    ManualStart "manual_start" "MANUAL START" Note;
+    /// No node meets the constraints of a service.
+    NoNode "no_node" "NO NODE" Note;
+    /// Some secrets are not used by any service.
+    Unused "not_used" "NOT USED" Note;
     /// The join token for managers was shown long ago. This is only a note, because scripts may
     /// need the token.
-    OldToken "old_token" "OLD TOKEN";
+    OldToken "old_token" "OLD TOKEN" Note;
     /// The caller may not see everything.
-    NotShown "not_shown" "NOT SHOWN";
+    NotShown "not_shown" "NOT SHOWN" Note;
 }
 
 /// Something that needs attention.
@@ -150,18 +188,11 @@ impl Problem {
     /// The exit code of `keyhole status --check` for this problem: 2 if the cluster cannot commit
     /// changes, 0 for a note, and 1 otherwise.
     pub fn exit_code(&self) -> u8 {
-        match self.kind {
-            ProblemKind::Locked | ProblemKind::NoQuorum => 2,
-            ProblemKind::Rejoined
-            | ProblemKind::KeyFile
-            | ProblemKind::NoSandbox
-            | ProblemKind::ManualStart
-            | ProblemKind::Unused
-            | ProblemKind::NoNode
-            | ProblemKind::NoLogin
-            | ProblemKind::SyncNote
-            | ProblemKind::OldToken => 0,
-            _ => 1,
+        match (self.kind, self.kind.severity()) {
+            (ProblemKind::Locked | ProblemKind::NoQuorum, _) => 2,
+            // What the caller cannot see may be critical.
+            (ProblemKind::NotShown, _) | (_, Severity::Critical | Severity::Warning) => 1,
+            (_, Severity::Note) => 0,
         }
     }
 }
