@@ -12,8 +12,8 @@ groups:
         for: 5m
         labels: {severity: page}
         annotations:
-          summary: "{{ $labels.instance }} waits for its unlock key"
-          description: "It serves nobody until then. On its machine, run: keyhole cluster unlock"
+          summary: "{{ $labels.instance }} is locked"
+          description: "It serves no requests until it is unlocked. On its machine, run: keyhole cluster unlock"
       - alert: KeyholeNoQuorum
         # A manager that is cut off from the others finds no quorum, although they have one.
         expr: max by (job) (keyhole_problems{kind="no_quorum"}) > 0 unless on (job) keyhole_manager_has_leader == 1
@@ -27,7 +27,7 @@ groups:
         for: 10m
         labels: {severity: warning}
         annotations:
-          summary: "The managers of {{ $labels.job }} do not work as they should"
+          summary: "The cluster {{ $labels.job }} is degraded"
           description: "Changes are still possible. To see what is wrong, run: keyhole cluster status"
       - alert: KeyholeTasksWithoutFiles
         expr: max by (job) (keyhole_problems{kind="no_files"}) > 0
@@ -41,8 +41,8 @@ groups:
         for: 1m
         labels: {severity: page}
         annotations:
-          summary: "Tasks in {{ $labels.job }} end just after they get a new version"
-          description: "To see which, and how to go back, run: keyhole status"
+          summary: "Tasks in {{ $labels.job }} crash or turn unhealthy after a rotation"
+          description: "To see which, and how to roll back, run: keyhole status"
       - alert: KeyholeRestartsStopped
         expr: max by (job) (keyhole_problems{kind="restart"}) > 0
         for: 1m
@@ -83,14 +83,14 @@ groups:
         for: 1m
         labels: {severity: warning}
         annotations:
-          summary: "{{ $value }} managers of {{ $labels.job }} do not answer"
+          summary: "{{ $value }} managers of {{ $labels.job }} are unreachable"
           description: "To see their names and addresses, run: keyhole manager ls"
       - alert: KeyholeNodesDown
         expr: max by (job) (keyhole_problems{kind="node_away"}) / max by (job) (keyhole_nodes{state="joined"}) > 0.05
         for: 10m
         labels: {severity: warning}
         annotations:
-          summary: "{{ $value | humanizePercentage }} of the nodes in {{ $labels.job }} are not connected"
+          summary: "{{ $value | humanizePercentage }} of the nodes in {{ $labels.job }} are offline"
           description: "Their tasks get no changes. To see which, run: keyhole node ls -f status=down"
       - alert: KeyholeNotKnown
         # If the leader is not scraped, nobody reports the list.
@@ -100,8 +100,8 @@ groups:
         for: 15m
         labels: {severity: warning}
         annotations:
-          summary: "Keyhole cannot tell whether all is well in {{ $labels.job }}"
-          description: "Check that every manager is scraped. To see what could not be asked, run: keyhole status"
+          summary: "The state of {{ $labels.job }} is partly unknown"
+          description: "Check that every manager is scraped. To see what could not be checked, run: keyhole status"
       - alert: KeyholeRotationStuck
         expr: max by (job) (keyhole_problems{kind="rotation"}) > 0
         for: 30m
@@ -114,7 +114,7 @@ groups:
         for: 1h
         labels: {severity: warning}
         annotations:
-          summary: "A version in {{ $labels.job }} is on trial, and gets no verdict"
+          summary: "A canary version in {{ $labels.job }} was neither promoted nor rolled back"
           description: "To see which, and what to do, run: keyhole status"
       - alert: KeyholeSyncStuck
         expr: max by (job) (keyhole_problems{kind="sync"}) > 0
@@ -135,7 +135,7 @@ groups:
         for: 1h
         labels: {severity: warning}
         annotations:
-          summary: "The store of a manager of {{ $labels.job }} is not under its new keys"
+          summary: "A manager of {{ $labels.job }} has not re-encrypted its database with the new keys"
           description: "To see what it waits for, run: keyhole cluster status"
       - alert: KeyholeShredWaits
         expr: max by (job) (keyhole_problems{kind="shred"}) > 0
@@ -157,7 +157,7 @@ groups:
         labels: {severity: warning}
         annotations:
           summary: "{{ $labels.job }} has no recent backup"
-          description: "Look at the job that makes the backups, or make one now: keyhole cluster backup --help"
+          description: "Check the backup job, or create a backup now: keyhole cluster backup --help"
       - alert: KeyholeOldVersionsInUse
         expr: max by (job) (keyhole_problems{kind="still_in_use"}) > 0
         for: 1h
@@ -187,7 +187,7 @@ groups:
         for: 1m
         labels: {severity: page}
         annotations:
-          summary: "{{ $labels.instance }} knows no leader"
+          summary: "{{ $labels.instance }} has no leader"
           description: "Nothing can be changed through this manager. Tasks keep their secrets. On its machine, run: keyhole cluster status"
       - alert: KeyholeNoFailureTolerance
         # A cluster of one manager never tolerates a failure, so it is left out.
@@ -201,20 +201,20 @@ groups:
         expr: keyhole_state_digest_mismatch > 0
         labels: {severity: page}
         annotations:
-          summary: "{{ $value }} managers of {{ $labels.job }} have other secrets or settings than the leader"
+          summary: "{{ $value }} managers of {{ $labels.job }} have data that differs from the leader's"
           description: "Applications may get wrong secrets. To see which managers differ, run: keyhole cluster status"
       - alert: KeyholeAuditWaits
         expr: keyhole_audit_waiting_lines > 0
         for: 5m
         labels: {severity: page}
         annotations:
-          summary: "{{ $labels.instance }} cannot write its audit"
-          description: "The new lines are only in memory, and there is room for 10,000. To see the reason, run: keyhole cluster status"
+          summary: "{{ $labels.instance }} cannot write its audit log"
+          description: "New audit events are only in memory, and there is room for 10,000. To see the reason, run: keyhole cluster status"
       - alert: KeyholeAuditLost
         expr: increase(keyhole_audit_lost_lines_total[1h]) > 0
         labels: {severity: page}
         annotations:
-          summary: "{{ $labels.instance }} has lost lines of its audit"
+          summary: "{{ $labels.instance }} has lost audit events"
           description: "The disk could not be written for too long. To see what is missing, run on its machine: keyhole audit verify"
       - alert: KeyholeSlowDisk
         expr: histogram_quantile(0.99, rate(keyhole_store_commit_duration_seconds_bucket[5m])) > 0.5
@@ -222,7 +222,7 @@ groups:
         labels: {severity: warning}
         annotations:
           summary: "The disk of {{ $labels.instance }} is slow"
-          description: "One of a hundred writes takes longer than {{ $value | humanizeDuration }}. If this manager leads, let another one lead: keyhole manager transfer-leader"
+          description: "1% of writes take longer than {{ $value | humanizeDuration }}. If this manager is the leader, transfer the leadership: keyhole manager transfer-leader"
       - alert: KeyholeSlowRequests
         expr: histogram_quantile(0.99, sum by (job, method, le) (rate(keyhole_request_duration_seconds_bucket[5m]))) > 1
         for: 10m
@@ -268,7 +268,7 @@ groups:
         for: 5m
         labels: {severity: page}
         annotations:
-          summary: "Applications on {{ $labels.instance }} wait for their secrets"
+          summary: "Applications on {{ $labels.instance }} are waiting for their secrets"
           description: "To see which and why, run on its machine: keyhole task ls"
       - alert: KeyholeNodeWithoutManager
         expr: keyhole_node_last_contact_seconds > 600
@@ -280,11 +280,11 @@ groups:
         expr: increase(keyhole_node_worker_starts_total[15m]) > 3
         labels: {severity: warning}
         annotations:
-          summary: "The process that serves the secrets on {{ $labels.instance }} ends again and again"
+          summary: "The process that serves the secrets on {{ $labels.instance }} keeps crashing"
           description: "Readers wait each time. The reason is in the log: journalctl -u keyhole-node"
       - alert: KeyholeNodeAuditDropped
         expr: increase(keyhole_node_audit_dropped_lines_total[1h]) > 0
         labels: {severity: warning}
         annotations:
-          summary: "The audit of {{ $labels.instance }} lacks opens of secrets"
+          summary: "The audit log of {{ $labels.instance }} is missing reads of secrets"
           description: "Its disk is full or too slow. On its machine, run: df -h /var/lib/keyhole"

@@ -35,7 +35,7 @@ pub(crate) struct StatusArgs {
     /// Format with fields: 'json' or any text with {{.Health}}
     #[arg(short, long, value_name = "FORMAT")]
     format: Option<String>,
-    /// Exit with 1 if something needs a person, 2 if unusable
+    /// Exit with 1 if attention is needed, 2 if unusable
     #[arg(long)]
     check: bool,
 }
@@ -123,7 +123,8 @@ async fn fetch_legacy_problems(manager: &mut ManagerClient) -> Result<v1::Proble
     let too_old = v1::Problem {
         kind: ProblemKind::Unknown.as_str().to_owned(),
         heading: ProblemKind::Unknown.heading().to_owned(),
-        text: "this manager is older than 0.3 and lists no problems; until its upgrade".to_owned(),
+        text: "this manager is older than 0.3 and cannot list problems; until you upgrade it, use"
+            .to_owned(),
         command: "keyhole cluster status".to_owned(),
         exit_code: exit_code(&cluster).max(1).into(),
         ..v1::Problem::default()
@@ -178,7 +179,7 @@ impl Report {
         text += &pluralize(self.0.nodes as usize, "node");
         let offline: Vec<_> = self.offline().iter().map(|machine| machine.text(now)).collect();
         if !offline.is_empty() {
-            text += &format!(", away: {}", join_truncated(&offline, ", "));
+            text += &format!(", offline: {}", join_truncated(&offline, ", "));
         }
         match &self.0.cluster {
             Some(cluster) if cluster.last_backup_at == 0 => text + "; no backup yet",

@@ -57,7 +57,7 @@ impl DaemonReport for LockedReport {
 }
 
 fn report_locked(page: &mut MetricsPage, locked: bool) {
-    let help = "Whether this manager waits for its unlock key";
+    let help = "Whether this manager is locked";
     page.gauge("manager_locked", help, locked.into());
 }
 
@@ -105,7 +105,7 @@ fn report_problems(page: &mut MetricsPage, counts: &ProblemCounts) {
         .iter()
         .filter(|kind| **kind != ProblemKind::NotShown)
         .map(|kind| (kind.as_str(), f64::from(*counts.get(kind.as_str()).unwrap_or(&0))));
-    let help = "The lines of `keyhole status`, by their kind. Managers that follow a leader do not report it";
+    let help = "Problems in `keyhole status`, by kind. Followers do not report it";
     page.gauges("problems", help, "kind", series);
 }
 
@@ -153,7 +153,7 @@ impl ServingReport {
         }
         let confirmed = timeout(CONFIRM_TIMEOUT, self.manager.catch_up(&self.by)).await;
         confirmed.unwrap_or_else(|_elapsed| {
-            Err("no quorum: this manager finds no leader that reaches most managers".to_owned())
+            Err("no quorum: no leader can reach a majority of the managers".to_owned())
         })
     }
 }
@@ -171,20 +171,21 @@ impl DaemonReport for ServingReport {
             let last = sections.iter().map(|report| {
                 (report.section.clone(), Duration::from_nanos(report.last_success).as_secs_f64())
             });
-            let help = "When a rotator has last gone through the whole external store of a section; 0: not known";
+            let help =
+                "Time of a section's last complete sync from its external store; 0 if unknown";
             page.gauges("sync_last_success_timestamp_seconds", help, "section", last);
         }
 
         let replica = manager.own_replica(by);
-        let help = "How often this manager has got a new leader";
+        let help = "Leader changes seen by this manager";
         page.counter("raft_leader_changes", help, replica.leader_changes());
-        let help = "How long the store has taken to write changes to the disk";
+        let help = "Latency of the database's writes to disk";
         page.add("store_commit_duration_seconds", help, replica.store().commit_durations());
-        let help = "How long requests have taken until the answer began";
+        let help = "Latency of requests until the response begins";
         page.add("request_duration_seconds", help, self.requests.clone());
-        let help = "Lines of the audit that wait in memory, because they cannot be written";
+        let help = "Audit events buffered in memory because they cannot be written";
         page.gauge("audit_waiting_lines", help, manager.audit.pending_lines() as f64);
-        let help = "Lines of the audit that were lost, because too many could not be written";
+        let help = "Audit events lost because the buffer was full";
         page.counter("audit_lost_lines", help, manager.audit.lost_lines());
         let help = "Managers whose secrets or settings differ from those of the leader";
         page.gauge("state_digest_mismatch", help, manager.diverged_peers.load(Relaxed) as f64);
@@ -238,7 +239,7 @@ fn report_raft(page: &mut MetricsPage, raft: &RaftStatus, is_partitioned: bool) 
             peer.since_contact.map_or(f64::INFINITY, |silent| silent.as_secs_f64())
         }),
     );
-    let help = "How many log entries a manager lacks. Only the leader reports it";
+    let help = "Log entries that a manager is missing. Only the leader reports it";
     page.gauges(
         "raft_peer_behind_entries",
         help,
