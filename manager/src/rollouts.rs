@@ -39,14 +39,19 @@ pub(crate) enum Purpose {
 
 /// The rollouts of these services, with all their nodes still silent.
 pub(crate) fn unobserved(state: &State, services: &[ServiceId]) -> Vec<ObservedRollout> {
-    let mut served = state.nodes_that_served(&services.iter().copied().collect());
     let rollouts = services.iter().filter_map(|id| state.rollouts().get(id));
-    let unobserved = rollouts.map(|rollout| {
+    with_silent_nodes(state, rollouts.cloned().collect())
+}
+
+pub(crate) fn with_silent_nodes(state: &State, rollouts: Vec<Rollout>) -> Vec<ObservedRollout> {
+    let mut served =
+        state.nodes_that_served(&rollouts.iter().map(|rollout| rollout.service).collect());
+    let unobserved = rollouts.into_iter().map(|rollout| {
         let mut silent = served.remove(&rollout.service).unwrap_or_default();
         silent.extend(state.tasks_of_service(rollout.service).map(|task| task.node));
         silent.retain(|node| state.supports_rollouts(*node));
         ObservedRollout {
-            rollout: rollout.clone(),
+            rollout,
             observation: Observation {
                 now: clock::now(),
                 unresponsive: silent,
@@ -65,7 +70,17 @@ pub(crate) async fn observe<A: Action>(
     services: &[ServiceId],
     purpose: Purpose,
 ) -> Vec<ObservedRollout> {
-    let mut rollouts = manager.view(by, |state| unobserved(state, services));
+    let rollouts = manager.view(by, |state| unobserved(state, services));
+    poll(manager, by, rollouts, purpose).await
+}
+
+/// Adds the reports of the nodes and of Kubernetes.
+pub(crate) async fn poll<A: Action>(
+    manager: &Manager,
+    by: &Authorized<A>,
+    mut rollouts: Vec<ObservedRollout>,
+    purpose: Purpose,
+) -> Vec<ObservedRollout> {
     if rollouts.is_empty() {
         return rollouts;
     }

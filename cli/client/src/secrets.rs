@@ -107,7 +107,11 @@ pub async fn rollouts(
     changed: &[v1::SecretChanged],
 ) -> Result<tonic::Response<v1::RolloutList>, tonic::Status> {
     let secrets = changed.iter().map(|secret| secret.id.clone()).collect();
-    match manager.api.rollout_status(v1::RolloutStatusRequest { secrets }).await {
+    match manager
+        .api
+        .rollout_status(v1::RolloutStatusRequest { secrets, ..Default::default() })
+        .await
+    {
         Err(status) if status.code() == tonic::Code::Unimplemented => {
             Ok(v1::RolloutList::default().into())
         }

@@ -9,6 +9,7 @@
 mod faults;
 mod observation;
 mod pacing;
+mod replicas;
 mod successors;
 mod text;
 
@@ -21,6 +22,7 @@ use keyhole_state::{
 };
 
 pub use observation::{Exit, ExitStatus, FailedRestart, Health, Observation, Receipt, Replica};
+pub use replicas::{ReplicaState, ReplicaStatus, replica_statuses};
 pub use text::Report;
 
 /// A fault within this time of getting a change counts against the change.
@@ -130,10 +132,6 @@ impl<'a> Inputs<'a> {
         let without_files =
             running.filter(|task| self.state.admission(task) != TaskAdmission::Admitted);
         (self.observed.offline.len() + without_files.count()).try_into().unwrap_or(u32::MAX)
-    }
-
-    fn has_answered(self, node: NodeId) -> bool {
-        !self.observed.unresponsive.contains(&node) && !self.observed.offline.contains(&node)
     }
 
     fn has_change(self, replica: &Replica) -> bool {

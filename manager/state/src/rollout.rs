@@ -185,6 +185,22 @@ impl ServiceSpec {
 }
 
 impl Rollout {
+    /// A rollout without a change, to ask for the health of a service that has none. It is never stored.
+    pub fn idle(service: ServiceId) -> Self {
+        Self {
+            service,
+            index: 0,
+            secrets: BTreeSet::new(),
+            change: RolloutChange::default(),
+            earlier: Vec::new(),
+            progress: RolloutProgress::default(),
+        }
+    }
+
+    pub fn is_idle(&self) -> bool {
+        self.index == 0
+    }
+
     /// The runs that are to be replaced for the latest change.
     pub fn ordered_restarts(&self) -> impl Iterator<Item = &ReplicaRef> {
         self.progress

@@ -179,6 +179,7 @@ impl PollResult {
         self.warnings
             .extend(rollout.notes.iter().map(|note| format!("{}: {note}", rollout.service)));
         match rollout.phase() {
+            Phase::Idle => {}
             Phase::Healthy if rollout.summary.is_none() => {}
             Phase::Healthy => self.evidence.push(describe_rollout(rollout)),
             Phase::Waiting => self.pending.push(describe_rollout(rollout)),

@@ -247,7 +247,7 @@ impl<'a> Inputs<'a> {
             }
         };
         observed.unresponsive.is_empty()
-            && self.has_answered(failure.finding.replica.node)
+            && self.observed.has_answered(failure.finding.replica.node)
             && elapsed(last_crash, observed.now) >= RECOVERY_PERIOD
             && observed.replicas.iter().all(is_acceptable)
             && self

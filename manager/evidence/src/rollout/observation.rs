@@ -24,6 +24,12 @@ pub struct Observation {
     pub is_without_pod_rights: bool,
 }
 
+impl Observation {
+    pub fn has_answered(&self, node: NodeId) -> bool {
+        !self.unresponsive.contains(&node) && !self.offline.contains(&node)
+    }
+}
+
 /// A replica's health, according to its platform.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Health {

@@ -86,7 +86,7 @@ impl<'a> Inputs<'a> {
         }
     }
 
-    fn occupants_of_batch(self, progress: &RolloutProgress) -> Vec<Occupant<'a>> {
+    pub(super) fn occupants_of_batch(self, progress: &RolloutProgress) -> Vec<Occupant<'a>> {
         self.occupants(progress.restarts.iter().map(|restart| (&restart.replica, restart.since)))
     }
 
@@ -157,7 +157,7 @@ impl<'a> Inputs<'a> {
         // Only a new change restarts a successor, so one that stays outdated cannot cause a loop.
         if restart.change != change
             && self.observed.unresponsive.is_empty()
-            && self.has_answered(restart.replica.node)
+            && self.observed.has_answered(restart.replica.node)
         {
             if let Some(replica) = occupant.replica().filter(|replica| self.needs_restart(replica))
             {
@@ -203,7 +203,7 @@ impl<'a> Inputs<'a> {
                 Some(finding(&restart.replica, kind, restart.refusal.clone()))
             }
             (Occupant::Nobody, None) => {
-                let detail = (!self.has_answered(restart.replica.node))
+                let detail = (!self.observed.has_answered(restart.replica.node))
                     .then(|| "its node does not answer".to_owned());
                 Some(finding(&restart.replica, FindingKind::Missing, detail))
             }

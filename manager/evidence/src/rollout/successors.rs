@@ -104,7 +104,9 @@ impl<'a> Inputs<'a> {
             occupants.push(match (original, successor) {
                 (Some(original), _) => Occupant::Original(original),
                 (None, Some(successor)) => Occupant::Successor(successor),
-                (None, None) if slot.has_stable_name() || !self.has_answered(slot.node) => {
+                (None, None)
+                    if slot.has_stable_name() || !self.observed.has_answered(slot.node) =>
+                {
                     Occupant::Nobody
                 }
                 (None, None) => match unmatched

@@ -154,6 +154,10 @@ impl<'a> Report<'a> {
         let Assessment { progress, phase, unrestartable, .. } = &self.assessment;
         let line = |kind, text: String, command| Problem {
             at: rollout.change.at,
+            names: self
+                .secrets(&rollout.change)
+                .map(|(secret, _)| secret.name.to_string())
+                .collect(),
             ..Problem::new(kind, service.name.as_str(), text, command)
         };
         let mut problems = Vec::new();

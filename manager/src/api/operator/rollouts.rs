@@ -7,24 +7,29 @@ use std::cmp::Reverse;
 use std::collections::BTreeSet;
 
 use keyhole_domain::{SecretId, ServiceId};
-use keyhole_evidence::rollout::{Phase, Report};
-use keyhole_proto::v1::{self, rollout_info};
+use keyhole_evidence::rollout::{Phase, ReplicaState, Report, replica_statuses};
+use keyhole_proto::v1::{self, replica_info, rollout_info};
 use keyhole_state::problems::Problem;
-use keyhole_state::{FindingKind, LookupIntent, Scope, ScopedState, State};
+use keyhole_state::{FindingKind, LookupIntent, Rollout, Scope, ScopedState, State};
 use tonic::Status;
 
 use super::OperatorAction;
 use crate::authz::{Action, Authorized, act};
 use crate::manager::Manager;
-use crate::rollouts::{ObservedRollout, Purpose, SERVICES_PER_POLL, observe, unobserved};
+use crate::rollouts::{
+    ObservedRollout, Purpose, SERVICES_PER_POLL, observe, poll, unobserved, with_silent_nodes,
+};
 use crate::status::rejected;
+
+/// A larger service is polled only during a rollout, so that an open page stays cheap.
+const MAX_IDLE_TASKS: usize = 200;
 
 pub(super) async fn status(
     manager: &Manager,
     by: &Authorized<act::SecretStatus>,
     request: v1::RolloutStatusRequest,
 ) -> Result<v1::RolloutList, Status> {
-    let services = manager.read_scoped(by, |scoped| {
+    let rollouts = manager.read_scoped(by, |scoped| {
         let mut carriers = BTreeSet::new();
         for text in &request.secrets {
             let secret = scoped
@@ -32,16 +37,29 @@ pub(super) async fn status(
                 .map_err(|rejection| rejected(&rejection))?;
             carriers.extend(scoped.state.secret_and_results(secret.id).map(|carrier| carrier.id));
         }
-        Ok::<_, Status>(affected_services(scoped.state, &carriers))
+        let named = request.services.iter().filter_map(|id| scoped.service(id.parse().ok()?));
+        let mut services: BTreeSet<_> = named.map(|service| service.id).collect();
+        services.extend(affected_services(scoped.state, &carriers));
+        let rollouts = services.into_iter().filter_map(|id| rollout_or_idle(scoped.state, id));
+        Ok::<_, Status>(with_silent_nodes(scoped.state, rollouts.collect()))
     })?;
-    let observed = observe(manager, by, &services, Purpose::Show).await;
+    let observed = poll(manager, by, rollouts, Purpose::Show).await;
+    let describe = if request.with_replicas { info_with_replicas } else { info };
     let rollouts = manager.read_scoped(by, |scoped| {
-        observed.iter().filter_map(|rollout| info(scoped, rollout)).collect()
+        observed.iter().filter_map(|rollout| describe(scoped, rollout)).collect()
     });
     Ok(v1::RolloutList {
         rollouts,
         age: observed.iter().map(|rollout| rollout.age).max().unwrap_or(0),
     })
+}
+
+fn rollout_or_idle(state: &State, service: ServiceId) -> Option<Rollout> {
+    if let Some(rollout) = state.rollouts().get(&service) {
+        return Some(rollout.clone());
+    }
+    let running = state.tasks_of_service(service).filter(|task| task.end.is_none());
+    (running.count() <= MAX_IDLE_TASKS).then(|| Rollout::idle(service))
 }
 
 fn affected_services(state: &State, carriers: &BTreeSet<SecretId>) -> Vec<ServiceId> {
@@ -72,6 +90,13 @@ pub(super) async fn are_healthy<A: OperatorAction>(
 fn info(scoped: ScopedState<'_>, observed: &ObservedRollout) -> Option<v1::RolloutInfo> {
     let state = scoped.state;
     let service = state.services().get(&observed.rollout.service)?;
+    if observed.rollout.is_idle() {
+        return Some(v1::RolloutInfo {
+            service: scoped.service(service.id)?.name.to_string(),
+            phase: rollout_info::Phase::Idle.into(),
+            ..Default::default()
+        });
+    }
     let report = Report::new(scoped, service, &observed.rollout, &observed.observation);
     let (phase, changed_half) = match report.assessment.phase {
         Phase::Healthy => (rollout_info::Phase::Healthy, None),
@@ -105,8 +130,51 @@ fn info(scoped: ScopedState<'_>, observed: &ObservedRollout) -> Option<v1::Rollo
         advice: report.advice(),
         notes: report.notes(),
         canary_doubts: doubts.collect(),
+        is_paused: report.assessment.progress.pause.is_some(),
         ..info
     })
+}
+
+fn info_with_replicas(
+    scoped: ScopedState<'_>,
+    observed: &ObservedRollout,
+) -> Option<v1::RolloutInfo> {
+    let mut info = info(scoped, observed)?;
+    let ObservedRollout { rollout, observation, .. } = observed;
+    let state = scoped.state;
+    let Some(service) = scoped.service(rollout.service) else { return Some(info) };
+    for status in replica_statuses(state, service, rollout, observation) {
+        let Some(node) = state.nodes().get(&status.id.node) else { continue };
+        info.replicas.push(v1::ReplicaInfo {
+            task: status.id.task.to_string(),
+            name: status.id.name,
+            node: node.id.to_string(),
+            hostname: node.hostname.clone(),
+            state: replica_state_out(status.state).into(),
+            detail: status.detail,
+        });
+    }
+    for task in state.tasks_of_service(service.id).filter(|task| task.end.is_none()) {
+        if !state.supports_rollouts(task.node) || !observation.has_answered(task.node) {
+            info.unreported_tasks += 1;
+        }
+    }
+    Some(info)
+}
+
+fn replica_state_out(state: ReplicaState) -> replica_info::State {
+    match state {
+        ReplicaState::Failed => replica_info::State::Failed,
+        ReplicaState::Unhealthy => replica_info::State::Unhealthy,
+        ReplicaState::Unknown => replica_info::State::Unknown,
+        ReplicaState::Outdated => replica_info::State::Outdated,
+        ReplicaState::Restarting => replica_info::State::Restarting,
+        ReplicaState::Starting => replica_info::State::Starting,
+        ReplicaState::Monitored => replica_info::State::Monitored,
+        ReplicaState::Queued => replica_info::State::Queued,
+        ReplicaState::Done => replica_info::State::Done,
+        ReplicaState::Healthy => replica_info::State::Healthy,
+    }
 }
 
 /// The lines for `keyhole status`. Beyond the most recent rollouts, they come from the leader's record.

@@ -1,0 +1,128 @@
+//! The state of each replica, for people who watch a rollout.
+//!
+//! Invariant: a replica that the rollout has stopped or lost stays listed until it has a successor.
+
+use keyhole_state::{ReplicaRef, Rollout, Service, State};
+
+use super::successors::Occupant;
+use super::{Health, Inputs, Observation, Phase, Replica, assess};
+
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum ReplicaState {
+    /// It has crashed after the change, or has paused the rollout.
+    Failed,
+    Unhealthy,
+    /// Its platform does not report its health.
+    Unknown,
+    /// It has an old version, and the rollout will not restart it.
+    Outdated,
+    Restarting,
+    Starting,
+    /// It has the change, but has not read it yet or not been healthy for the monitor period.
+    Monitored,
+    /// It has an old version, and waits for its restart.
+    Queued,
+    /// It has read the change, and has stayed healthy.
+    Done,
+    /// It is healthy, and no change concerns it.
+    Healthy,
+}
+
+#[derive(Debug, Clone)]
+pub struct ReplicaStatus {
+    pub id: ReplicaRef,
+    pub state: ReplicaState,
+    /// The platform's explanation.
+    pub detail: Option<String>,
+}
+
+pub fn replica_statuses(
+    state: &State,
+    service: &Service,
+    rollout: &Rollout,
+    observed: &Observation,
+) -> Vec<ReplicaStatus> {
+    let inputs = Inputs { state, service, rollout, observed };
+    let mut statuses = Vec::new();
+    for replica in &observed.replicas {
+        let state = inputs.running_state(replica);
+        statuses.push(ReplicaStatus {
+            id: replica.id.clone(),
+            state,
+            detail: replica.detail.clone(),
+        });
+    }
+    if rollout.is_idle() {
+        return statuses;
+    }
+
+    let assessment = assess(state, service, rollout, observed);
+    let progress = &assessment.progress;
+    if let Some(failure) = &progress.failure {
+        for (lost, occupant) in failure.lost.iter().zip(inputs.occupants_of_lost(failure)) {
+            if occupant.replica().is_none() {
+                set_state(&mut statuses, lost, ReplicaState::Failed, None);
+            }
+        }
+    }
+    for (restart, occupant) in progress.restarts.iter().zip(inputs.occupants_of_batch(progress)) {
+        let is_paused = progress.pause.is_some();
+        let (id, state) = match occupant {
+            Occupant::Successor(replica)
+                if replica.health == Health::Healthy && !replica.has_read =>
+            {
+                (&replica.id, ReplicaState::Monitored)
+            }
+            Occupant::Successor(_) => continue,
+            Occupant::Original(_) if is_paused || restart.refusal.is_some() => {
+                (&restart.replica, ReplicaState::Queued)
+            }
+            Occupant::Nobody if is_paused => (&restart.replica, ReplicaState::Failed),
+            Occupant::Original(_) | Occupant::Nobody => {
+                (&restart.replica, ReplicaState::Restarting)
+            }
+        };
+        set_state(&mut statuses, id, state, restart.refusal.clone());
+    }
+    if let Phase::Failed(cause) = assessment.phase {
+        set_state(&mut statuses, &cause.replica, ReplicaState::Failed, cause.detail);
+    }
+    statuses
+}
+
+fn set_state(
+    statuses: &mut Vec<ReplicaStatus>,
+    id: &ReplicaRef,
+    state: ReplicaState,
+    detail: Option<String>,
+) {
+    match statuses.iter_mut().find(|status| status.id.is_same_slot(id)) {
+        Some(status) => {
+            status.state = state;
+            status.detail = detail;
+        }
+        None => statuses.push(ReplicaStatus { id: id.clone(), state, detail }),
+    }
+}
+
+impl Inputs<'_> {
+    fn running_state(self, replica: &Replica) -> ReplicaState {
+        match self.health(replica) {
+            Health::Unhealthy => return ReplicaState::Unhealthy,
+            Health::Unknown => return ReplicaState::Unknown,
+            Health::Starting => return ReplicaState::Starting,
+            Health::Healthy => {}
+        }
+        if self.needs_restart(replica) && self.is_restartable(&replica.id) {
+            ReplicaState::Queued
+        } else if replica.is_outdated {
+            ReplicaState::Outdated
+        } else if self.rollout.is_idle() || !self.has_change(replica) || !replica.has_read {
+            ReplicaState::Healthy
+        } else if self.unproven(replica).is_some() {
+            ReplicaState::Monitored
+        } else {
+            ReplicaState::Done
+        }
+    }
+}
