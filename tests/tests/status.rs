@@ -110,7 +110,7 @@ fn offline_machines_show_when_they_disconnected() {
     assert_eq!(away["Manager"], false);
     let since = humantime::parse_rfc3339(away["Since"].as_str().unwrap()).unwrap();
     assert!(since.elapsed().unwrap() < Duration::from_secs(60), "{away}");
-    assert!(cluster.ok(["status"]).contains(", away: "));
+    assert!(cluster.ok(["status"]).contains(", offline: "));
 }
 
 #[test]

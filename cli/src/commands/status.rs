@@ -111,7 +111,7 @@ async fn show_local_node(global: &GlobalOptions, console: &mut Console) -> Resul
 pub(super) async fn fetch_problems(
     manager: &mut ManagerClient,
 ) -> Result<v1::ProblemList, Failure> {
-    match manager.api.list_problems(v1::ListRequest {}).await {
+    match manager.api.list_problems(v1::ListProblemsRequest::default()).await {
         Err(status) if status.code() == Code::Unimplemented => fetch_legacy_problems(manager).await,
         answer => Ok(answer?.into_inner()),
     }

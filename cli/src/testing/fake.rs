@@ -385,7 +385,7 @@ impl Operator for FakeManager {
         Ok(Response::new(RotateAtSourceReply::default()))
     }
 
-    async fn list_problems(&self, _: Request<ListRequest>) -> RpcResult<ProblemList> {
+    async fn list_problems(&self, _: Request<ListProblemsRequest>) -> RpcResult<ProblemList> {
         Err(Status::unimplemented("as a manager of 0.2 answers"))
     }
 

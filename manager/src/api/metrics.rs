@@ -114,7 +114,7 @@ async fn refresh_problems(manager: Arc<Manager>, cache: Arc<Mutex<ProblemCache>>
     let started = Instant::now();
     let by = Authorized::for_own_work(manager.own.member);
     let is_current = manager.catch_up_briefly().await;
-    let viewer = ProblemViewer { scope: &Scope::ALL, sees_cluster: true };
+    let viewer = ProblemViewer { scope: &Scope::ALL, sees_cluster: true, skip_unused: false };
     let (counts, sections) = match problems::list(&manager, &by, viewer, is_current).await {
         Ok(list) => {
             let mut counts = ProblemCounts::new();

@@ -175,11 +175,12 @@ macro_rules! operator_api {
 
             async fn list_problems(
                 &self,
-                request: Request<v1::ListRequest>,
+                request: Request<v1::ListProblemsRequest>,
             ) -> Result<Response<v1::ProblemList>, Status> {
                 let (by, is_current) = self.authorize_without_quorum::<act::ListProblems, _>(&request).await?;
                 let sees_cluster = self.0.allows::<act::ClusterStatus, _>(&request);
-                let viewer = problems::ProblemViewer { scope: by.scope(), sees_cluster };
+                let skip_unused = request.get_ref().skip_unused;
+                let viewer = problems::ProblemViewer { scope: by.scope(), sees_cluster, skip_unused };
                 problems::list(&self.0, &by, viewer, is_current).await.map(Response::new)
             }
 
@@ -239,7 +240,7 @@ macro_rules! operator_api {
 
             async fn list_problems(
                 &self,
-                request: Request<v1::ListRequest>,
+                request: Request<v1::ListProblemsRequest>,
             ) -> Result<Response<v1::ProblemList>, Status> {
                 self.status(&request).map(problems::locked_list).map(Response::new)
             }

@@ -7,21 +7,29 @@ use std::collections::BTreeMap;
 
 const MAX_LIMIT: u32 = 1000;
 
-/// What to search for: a part of a name or of a label's `KEY=VALUE`, in any case.
 #[derive(Debug)]
-pub struct SearchText(String);
+pub enum SearchText {
+    /// A part of a name or of a label's `KEY=VALUE`, in lower case.
+    Part(String),
+    /// One whole `KEY=VALUE`, so that `env=prod` does not find `env=prod-test`.
+    Label(String),
+}
 
 impl SearchText {
-    pub fn new(text: &str) -> Self {
-        Self(text.to_lowercase())
+    pub fn part(text: &str) -> Self {
+        Self::Part(text.to_lowercase())
     }
 
     pub fn matches_name(&self, name: &str) -> bool {
-        name.to_lowercase().contains(&self.0)
+        matches!(self, Self::Part(part) if name.to_lowercase().contains(part))
     }
 
     pub fn matches_labels(&self, labels: &BTreeMap<String, String>) -> bool {
-        labels.iter().any(|(key, value)| self.matches_name(&format!("{key}={value}")))
+        let mut labels = labels.iter().map(|(key, value)| format!("{key}={value}"));
+        match self {
+            Self::Part(_) => labels.any(|label| self.matches_name(&label)),
+            Self::Label(wanted) => labels.any(|label| label.trim() == wanted),
+        }
     }
 }
 
@@ -86,9 +94,9 @@ mod tests {
     #[test]
     fn a_text_matches_part_of_a_name_or_label_in_any_case() {
         let labels = [("team".to_owned(), "Shop".to_owned())].into();
-        assert!(SearchText::new("PASS").matches_name("db_password"));
-        assert!(SearchText::new("m=sh").matches_labels(&labels));
-        assert!(!SearchText::new("blog").matches_labels(&labels));
+        assert!(SearchText::part("PASS").matches_name("db_password"));
+        assert!(SearchText::part("m=sh").matches_labels(&labels));
+        assert!(!SearchText::part("blog").matches_labels(&labels));
     }
 
     #[test]

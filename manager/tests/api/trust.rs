@@ -52,7 +52,7 @@ pub(crate) async fn every_operator_rpc(
         inspect_secret ObjectRequest,
         secret_status ObjectRequest,
         list_old_versions ListRequest,
-        list_problems ListRequest,
+        list_problems ListProblemsRequest,
         watch_delivery WatchDeliveryRequest,
         ask_rotation AskRotationRequest,
         search SearchRequest,

@@ -72,8 +72,11 @@ pub(super) async fn run(
         }
     }
     if !stores.is_empty() {
-        let list =
-            cluster.call(async |manager| manager.api.list_problems(v1::ListRequest {}).await).await;
+        let list = cluster
+            .call(async |manager| {
+                manager.api.list_problems(v1::ListProblemsRequest { skip_unused: true }).await
+            })
+            .await;
         let reports = list.map_err(Failure::new)?.into_inner().sections;
         for section in &stores {
             let name = section.name.to_string();

@@ -30,6 +30,7 @@ pub(crate) struct ProblemViewer<'a> {
     pub(crate) scope: &'a Scope,
     /// Whether the cluster as a whole may be shown.
     pub(crate) sees_cluster: bool,
+    pub(crate) skip_unused: bool,
 }
 
 /// The list of problems. `is_current` says whether this manager has caught up with the leader.
@@ -80,7 +81,7 @@ pub(crate) async fn list<A: Action>(
     if is_current {
         facts.rollouts = rollouts::problems(manager, by, viewer.scope).await;
     }
-    add_secrets(manager, by, viewer.scope, &mut facts).await;
+    add_secrets(manager, by, viewer, &mut facts).await;
     let sections = add_sections(&sessions, viewer.scope, &mut facts);
 
     let problems = manager.view(by, |state| {
@@ -196,18 +197,19 @@ fn classify_answer(
 async fn add_secrets<A: Action>(
     manager: &Manager,
     by: &Authorized<A>,
-    scope: &Scope,
+    viewer: ProblemViewer<'_>,
     facts: &mut ProblemFacts,
 ) {
     let mut unused = Vec::new();
     let mut last: Option<SecretId> = None;
     loop {
         last = manager.view(by, |state| {
-            let scoped = state.scoped_to(scope);
+            let scoped = state.scoped_to(viewer.scope);
             let mut last_of_batch = None;
             for secret in scoped.secrets_after(last).take(LIST_PAGE_SIZE) {
                 add_secret(secret, facts);
-                if scoped.users_of(secret.id).is_empty()
+                if !viewer.skip_unused
+                    && scoped.users_of(secret.id).is_empty()
                     && state.templates_of(secret.id).next().is_none()
                 {
                     unused.push((secret.updated_at, secret.name.to_string()));

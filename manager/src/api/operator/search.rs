@@ -7,7 +7,9 @@ use std::collections::{BTreeMap, BTreeSet};
 use keyhole_domain::Labels;
 use keyhole_proto::v1;
 use keyhole_proto::v1::search_request::Of;
-use keyhole_state::{Node, ScopedState, SearchPage, SearchText, Secret, Service, State};
+use keyhole_state::{
+    LookupIntent, Node, ScopedState, SearchPage, SearchText, Secret, Service, State,
+};
 use tonic::Status;
 
 use super::{nodes, secrets, services};
@@ -19,18 +21,29 @@ use crate::status::invalid;
 
 type By = Authorized<act::Search>;
 
+const MAX_FIRST: usize = 1000;
+
 pub(super) async fn search(
     manager: &Manager,
     by: &By,
     request: v1::SearchRequest,
 ) -> Result<v1::SearchResults, Status> {
-    let needle = SearchText::new(&request.text);
+    let needle = if request.is_label {
+        SearchText::Label(request.text.clone())
+    } else {
+        SearchText::part(&request.text)
+    };
+    let first: BTreeSet<&str> = request.first.iter().take(MAX_FIRST).map(String::as_str).collect();
     let mut found = v1::SearchResults::default();
     match request.of() {
         Of::Secrets => {
             (found.secrets, found.next) =
                 collect_page(manager, by, &request, |page, scoped, after| {
-                    let batch = scoped.state.secrets_by_name(after).take(LIST_PAGE_SIZE);
+                    let batch = scoped
+                        .state
+                        .secrets_by_name(after)
+                        .filter(|secret| !first.contains(secret.name.as_str()))
+                        .take(LIST_PAGE_SIZE);
                     page.scan(
                         batch.map(|secret| {
                             (secret.name.as_str(), secret_hit(scoped, secret, &needle))
@@ -42,7 +55,11 @@ pub(super) async fn search(
         Of::Services => {
             (found.services, found.next) =
                 collect_page(manager, by, &request, |page, scoped, after| {
-                    let batch = scoped.state.services_by_name(after).take(LIST_PAGE_SIZE);
+                    let batch = scoped
+                        .state
+                        .services_by_name(after)
+                        .filter(|service| !first.contains(service.name.as_str()))
+                        .take(LIST_PAGE_SIZE);
                     page.scan(batch.map(|service| {
                         (service.name.as_str(), service_hit(scoped, service, &needle))
                     }));
@@ -53,7 +70,7 @@ pub(super) async fn search(
             let sessions = ClusterSessions::gather_detailed(manager).await;
             (found.nodes, found.next) =
                 collect_page(manager, by, &request, |page, scoped, after| {
-                    let hits = matching_nodes(scoped.state, after, &needle);
+                    let hits = matching_nodes(scoped.state, &sessions, after, &needle);
                     page.scan(hits.iter().map(|(key, node)| {
                         (key.as_str(), Some(nodes::info(&sessions, scoped.state, node)))
                     }));
@@ -62,7 +79,33 @@ pub(super) async fn search(
         }
         Of::Unspecified => return Err(invalid("the kind of objects is missing")),
     }
+    if request.after.is_empty() {
+        manager.read_scoped(by, |scoped| {
+            for name in first {
+                add_named(&mut found, scoped, request.of(), name, &needle);
+            }
+        });
+    }
     Ok(found)
+}
+
+fn add_named(
+    found: &mut v1::SearchResults,
+    scoped: ScopedState<'_>,
+    kind: Of,
+    name: &str,
+    needle: &SearchText,
+) {
+    if kind == Of::Secrets
+        && let Ok(secret) = scoped.find_secret(name, LookupIntent::Grant)
+    {
+        found.secrets.extend(secret_hit(scoped, secret, needle));
+    }
+    if kind == Of::Services
+        && let Ok(service) = scoped.find_service(name, LookupIntent::Grant)
+    {
+        found.services.extend(service_hit(scoped, service, needle));
+    }
 }
 
 fn secret_hit(
@@ -96,16 +139,21 @@ fn service_hit(
     Some(services::info(scoped, service))
 }
 
-/// Returns the matching nodes by their cursor. It includes the id, because names are not unique.
+/// Returns the matching nodes by their cursor, which sorts offline nodes first. It includes the id,
+/// because names are not unique.
 fn matching_nodes<'a>(
     state: &'a State,
+    sessions: &ClusterSessions,
     after: &str,
     needle: &SearchText,
 ) -> BTreeMap<String, &'a Node> {
     state
         .nodes()
         .values()
-        .map(|node| (format!("{} {}", node.hostname, node.id), node))
+        .map(|node| {
+            let status = if sessions.view(node.id).connected { "online" } else { "offline" };
+            (format!("{status} {} {}", node.hostname, node.id), node)
+        })
         .filter(|(key, node)| {
             key.as_str() > after && is_match(needle, &node.hostname, &node.labels)
         })
