@@ -3,13 +3,17 @@
 //! Invariant: the UI is read-only. It makes no decisions of its own, and never sees a secret value.
 
 mod components;
+mod context;
 mod history;
 mod lists;
 mod objects;
 mod overview;
+mod problems;
+mod rollouts;
 mod route;
 mod secret;
 mod server;
+mod tasks;
 
 use clap::Args;
 
@@ -28,10 +32,10 @@ pub(crate) const EXAMPLES: &str = "Examples:\n  \
 /// Arguments of `keyhole ui`.
 #[derive(Debug, Args)]
 pub(crate) struct UiArgs {
-    /// Page to open, as in a colleague's address bar
+    /// Page to open: a path, or a URL from a colleague
     #[arg(default_value = "/")]
     path: String,
-    /// Port on 127.0.0.1 [default: a free one]
+    /// Port on 127.0.0.1 [default: any free port]
     #[arg(long)]
     port: Option<u16>,
 }
@@ -44,13 +48,13 @@ impl UiArgs {
     ) -> Result<(), Failure> {
         let Some(path) = route::path_from_arg(&self.path) else {
             return Err(Failure::usage(
-                "there is no such page: give a path such as /secrets/NAME, /services/NAME, /nodes/NAME or /history",
+                "no such page: use a path such as /secrets/NAME, /services/NAME, /nodes/NAME or /history",
             ));
         };
         ManagerClient::connect(global).await?;
         let server = UiServer::bind(global, self.port).await?;
         console.line(&format!(
-            "Open {}   (it shows what your context may see; Ctrl-C ends it)",
+            "Open {}   (read-only, with your permissions; Ctrl-C stops it)",
             server.url(&path)
         ))?;
         tokio::select! {

@@ -110,20 +110,26 @@ fn process_name(holder: &v1::Holder) -> String {
     }
 }
 
-/// The versions that the processes of a task use, as far as they are known.
-pub(super) fn used_versions(task: &v1::TaskDelivery) -> String {
-    let reads = match &task.reads {
-        Some(reads) if is_outdated(task) != Verdict::Unknown => reads,
-        _ => return "?".to_owned(),
-    };
+/// The versions that the processes of a task use. `None` if that is unknown.
+pub(in crate::commands) fn versions_in_use(task: &v1::TaskDelivery) -> Option<BTreeSet<u64>> {
+    if is_outdated(task) == Verdict::Unknown {
+        return None;
+    }
+    let reads = task.reads.as_ref()?;
     let mut versions: BTreeSet<u64> = outdated(task).map(|holder| holder.version).collect();
     if reads.version != 0 && (task.is_revoked || reads.version == task.version) {
         versions.insert(reads.version);
     }
-    if versions.is_empty() {
-        return "-".to_owned();
+    Some(versions)
+}
+
+/// The cell of the column `USES`.
+pub(super) fn used_versions(task: &v1::TaskDelivery) -> String {
+    match versions_in_use(task) {
+        None => "?".to_owned(),
+        Some(versions) if versions.is_empty() => "-".to_owned(),
+        Some(versions) => Vec::from_iter(versions.iter().map(u64::to_string)).join(","),
     }
-    Vec::from_iter(versions.iter().map(u64::to_string)).join(",")
 }
 
 /// The unit or container of a task.

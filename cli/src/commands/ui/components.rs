@@ -1,66 +1,51 @@
 //! Components that the pages share. `html!` escapes all text, and nothing here uses `PreEscaped`.
 
 use std::collections::BTreeMap;
-use std::sync::atomic::{AtomicBool, Ordering};
 
-use keyhole_client::manager::ManagerClient;
 use keyhole_proto::v1;
-use keyhole_terminal::failure::Failure;
+use keyhole_terminal::render::timestamp::TemplateTime;
 use keyhole_terminal::text::time;
-use maud::{DOCTYPE, Markup, html};
-use tonic::Code;
+use maud::{DOCTYPE, Markup, Render, html};
 
 use super::route::{ObjectKind, Query, Route};
 
 /// The row limit of a table without pagination.
 pub(super) const MAX_ROWS: usize = 200;
 
-/// What a page needs to fetch its data.
-pub(super) struct PageContext<'a> {
-    pub(super) manager: ManagerClient,
-    pub(super) query: &'a Query,
-    pub(super) now: u64,
-    pub(super) is_audit_denied: &'a AtomicBool,
-}
-
-/// A rendered page. The browser replaces only the sections that have changed,
-/// so the others keep focus and selection.
+/// A rendered page. The browser patches only what has changed. It recognises a row that has moved
+/// by the first `data-key` in it.
 pub(super) struct Page {
     pub(super) title: String,
     pub(super) sections: Vec<Markup>,
 }
 
-/// How much attention a state needs. Each has a sign of its own, beside its colour.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+/// How much attention a state needs, worst first. Each has a sign of its own, beside its colour.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub(super) enum Tone {
-    Good,
-    Plain,
+    Critical,
+    Warning,
     Uncertain,
-    Bad,
+    Busy,
+    Plain,
+    Good,
 }
 
-impl PageContext<'_> {
-    /// Queries the audit log. Returns `None` if the role may not do that.
-    /// A denial is cached, because each one is audited.
-    pub(super) async fn audit(
-        &mut self,
-        query: v1::AuditQuestion,
-    ) -> Result<Option<v1::AuditAnswer>, Failure> {
-        if self.is_audit_denied.load(Ordering::Relaxed) {
-            return Ok(None);
-        }
-        match self.manager.api.ask_audit(query).await {
-            Err(status) if status.code() == Code::PermissionDenied => {
-                self.is_audit_denied.store(true, Ordering::Relaxed);
-                Ok(None)
-            }
-            answer => Ok(Some(answer?.into_inner())),
-        }
+impl Tone {
+    /// Sorts the worst rows first. Rows that need no attention keep their order.
+    pub(super) fn rank(self) -> Self {
+        self.min(Self::Plain)
     }
+}
 
-    pub(super) fn ago(&self, at: u64) -> Markup {
-        html! { time datetime=(timestamp(at)) title=(timestamp(at)) { (time::ago(at, self.now).to_lowercase()) } }
-    }
+/// A state, in a few words.
+#[derive(Debug, Clone)]
+pub(super) struct Badge {
+    pub(super) tone: Tone,
+    text: String,
+}
+
+pub(super) fn ago(at: u64, now: u64) -> Markup {
+    html! { time datetime=(timestamp(at)) title=(timestamp(at)) { (time::ago(at, now).to_lowercase()) } }
 }
 
 /// Such as `2027-01-02T15:04:05Z`.
@@ -106,14 +91,27 @@ pub(super) fn frame(route: &Route, query: &Query) -> Markup {
     }
 }
 
-pub(super) fn state(tone: Tone, word: &str) -> Markup {
-    let (class, sign) = match tone {
-        Tone::Good => ("good", "✓"),
-        Tone::Plain => ("plain", "○"),
-        Tone::Uncertain => ("doubt", "?"),
-        Tone::Bad => ("bad", "!"),
-    };
-    html! { span.state.(class) { span.sign aria-hidden="true" { (sign) } (word) } }
+pub(super) fn badge(tone: Tone, text: impl Into<String>) -> Badge {
+    Badge { tone, text: text.into() }
+}
+
+impl Render for Badge {
+    fn render(&self) -> Markup {
+        let (class, sign) = match self.tone {
+            Tone::Critical => ("critical", "✕"),
+            Tone::Warning => ("warning", "!"),
+            Tone::Uncertain => ("doubt", "?"),
+            Tone::Busy => ("busy", "→"),
+            Tone::Plain => ("plain", "○"),
+            Tone::Good => ("good", "✓"),
+        };
+        html! { span.state.(class) { span.sign aria-hidden="true" { (sign) } (self.text) } }
+    }
+}
+
+/// A cell that identifies its row across updates.
+pub(super) fn keyed(key: impl Render, content: impl Render) -> Markup {
+    html! { span data-key=(key) { (content) } }
 }
 
 pub(super) fn link(kind: ObjectKind, name: &str) -> Markup {
@@ -135,8 +133,16 @@ pub(super) fn links(kind: ObjectKind, names: &[String]) -> Markup {
     }
 }
 
-pub(super) fn labels(labels: &BTreeMap<String, String>) -> Markup {
-    html! { @for (key, value) in labels { bdi.label { (key) @if !value.is_empty() { "=" (value) } } " " } }
+/// Each label links to the list of the objects that have it.
+pub(super) fn labels(kind: ObjectKind, labels: &BTreeMap<String, String>) -> Markup {
+    html! {
+        @for (key, value) in labels {
+            a.label href=(Query::default().link(kind.list_path(), "label", &format!("{key}={value}"))) {
+                bdi { (key) @if !value.is_empty() { "=" (value) } }
+            }
+            " "
+        }
+    }
 }
 
 /// A shell command with a copy button.
@@ -176,7 +182,7 @@ pub(super) fn table<const N: usize>(
                     }
                 }
             }
-            @if count > MAX_ROWS { p.quiet { "These are the first " (MAX_ROWS) " of " (count) "." } }
+            @if count > MAX_ROWS { p.quiet { "Showing the first " (MAX_ROWS) " of " (count) "." } }
         }
     }
 }
@@ -185,13 +191,28 @@ pub(super) fn text(text: impl std::fmt::Display) -> Markup {
     html! { (text.to_string()) }
 }
 
-pub(super) fn node_state(node: &v1::NodeInfo, ctx: &PageContext<'_>) -> Markup {
+pub(super) fn node_state(node: &v1::NodeInfo, now: u64) -> Markup {
     html! {
         @match (node.connected, node.availability()) {
-            (false, _) => { (state(Tone::Bad, "away")) @if node.away_since != 0 { span.quiet { ", left " (ctx.ago(node.away_since)) } } },
-            (true, v1::Availability::Drain) => (state(Tone::Plain, "drained")),
-            (true, v1::Availability::Pause) => (state(Tone::Plain, "paused")),
-            (true, _) => (state(Tone::Good, "connected")),
+            (false, _) => { (badge(Tone::Warning, "offline")) (last_seen(node.away_since, now)) },
+            (true, v1::Availability::Drain) => (badge(Tone::Plain, "online, drained")),
+            (true, v1::Availability::Pause) => (badge(Tone::Plain, "online, paused")),
+            (true, _) => (badge(Tone::Good, "online")),
+        }
+    }
+}
+
+/// `at` is 0 if unknown.
+pub(super) fn last_seen(at: u64, now: u64) -> Markup {
+    html! { @if at != 0 { span.quiet { ", last seen " (ago(at, now)) } } }
+}
+
+/// The expiry date of a version, if it has one.
+pub(super) fn expiry(version: &v1::VersionInfo, now: u64) -> Markup {
+    let at = version.expires_at;
+    html! {
+        @if at != 0 {
+            time datetime=(timestamp(at)) title=(time::expiry(at, now)) { (TemplateTime(at).format("2006-01-02")) }
         }
     }
 }

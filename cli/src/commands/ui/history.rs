@@ -11,7 +11,8 @@ use maud::{Markup, html};
 use serde::Serialize;
 use tonic::{Code, Status};
 
-use super::components::{Page, PageContext, Tone, link, node_link, state, table, text, timestamp};
+use super::components::{Page, Tone, badge, keyed, link, node_link, table, text, timestamp};
+use super::context::PageContext;
 use super::route::{ObjectKind, Query};
 use crate::commands::audit::query::{TimeArg, read_note, version_ranges};
 
@@ -101,10 +102,9 @@ async fn fetch_timeline(ctx: &mut PageContext<'_>) -> Result<Timeline, Failure> 
     };
     let ends_before_start = filter.until != 0 && filter.until <= filter.since;
     if filter.since > ctx.now || ends_before_start {
-        return Err(Status::invalid_argument(
-            "the period does not begin before its end; times are UTC",
-        )
-        .into());
+        return Err(
+            Status::invalid_argument("Since must be earlier than Until; times are UTC").into()
+        );
     }
 
     let mut timeline = Timeline::default();
@@ -116,7 +116,7 @@ async fn fetch_timeline(ctx: &mut PageContext<'_>) -> Result<Timeline, Failure> 
     for kind in kinds {
         let answer = ctx.audit(v1::AuditQuestion { kind: kind.into(), ..filter.clone() }).await?;
         let answer = answer.ok_or_else(|| {
-            Status::permission_denied("only an admin or an auditor may ask the audit")
+            Status::permission_denied("only an admin or an auditor may query the audit log")
         })?;
         timeline
             .events
@@ -133,7 +133,12 @@ async fn fetch_timeline(ctx: &mut PageContext<'_>) -> Result<Timeline, Failure> 
 pub(super) async fn page(ctx: &mut PageContext<'_>) -> Result<Page, Failure> {
     let query = ctx.query;
     let form = html! {
-        h1 { "History" }
+        div.title {
+            h1 { "History" }
+            @for format in ["csv", "json"] {
+                button type="button" data-export=(query.link("/export", "format", format)) data-file={ "keyhole-history." (format) } { "Export " (format.to_uppercase()) }
+            }
+        }
         form.filters action="/history" {
             @for (name, title, hint) in FILTERS {
                 label { (title) input name=(name) value=(query.get(name)) placeholder=(hint) autocomplete="off" spellcheck="false"; }
@@ -147,7 +152,7 @@ pub(super) async fn page(ctx: &mut PageContext<'_>) -> Result<Page, Failure> {
         Err(failure)
             if matches!(failure.grpc_code(), Some(Code::NotFound | Code::InvalidArgument)) =>
         {
-            html! { p.empty role="alert" { (state(Tone::Bad, "Check the filters:")) " " (failure.to_string().replace("--since", "Since")) } }
+            html! { p.empty role="alert" { (badge(Tone::Warning, "Check the filters:")) " " (failure.to_string().replace("--since", "Since")) } }
         }
         Err(failure) => return Err(failure),
     };
@@ -161,9 +166,12 @@ fn event_row(event: &Event, now: u64) -> [Markup; 4] {
         }
         bdi { (event.details) }
     };
-    let action = html! { @if event.outcome == "refused" { (state(Tone::Bad, "refused")) " " } code { (event.action) } };
+    let action = html! { @if event.outcome == "refused" { (badge(Tone::Warning, "refused")) " " } code { (event.action) } };
     [
-        html! { time title=(event.time) { (time::day_and_minute(event.at, now)) } },
+        keyed(
+            event.at,
+            html! { time title=(event.time) { (time::day_and_minute(event.at, now)) } },
+        ),
         action,
         html! { bdi { (event.by) } },
         description,
@@ -179,14 +187,11 @@ fn events(timeline: &Timeline, query: &Query, now: u64) -> Markup {
         .take(PAGE_ROWS)
         .map(|event| event_row(event, now));
     html! {
-        @for gap in &timeline.gaps { p { (state(Tone::Uncertain, "May be incomplete:")) " " (gap) } }
-        (table(["Time (UTC)", "Action", "By", "What"], rows, &text("The audit has nothing for these filters.")))
-        nav.pages aria-label="More rows, and export" {
+        @for gap in &timeline.gaps { p { (badge(Tone::Uncertain, "May be incomplete:")) " " (gap) } }
+        (table(["Time (UTC)", "Action", "By", "What"], rows, &text("No audit events match these filters.")))
+        nav.pages aria-label="More rows" {
             @if page > 0 { a.button href=(query.link("/history", "page", &(page - 1).to_string())) { "Newer" } }
             @if timeline.events.len() > (page + 1) * PAGE_ROWS { a.button rel="next" href=(query.link("/history", "page", &(page + 1).to_string())) { "Older" } }
-            @for format in ["csv", "json"] {
-                button type="button" data-export=(query.link("/export", "format", format)) data-file={ "keyhole-history." (format) } { "Export " (format.to_uppercase()) }
-            }
         }
     }
 }

@@ -1,16 +1,15 @@
 //! The first page: the problems of `keyhole status`, the managers, and the nodes.
 
-use keyhole_manager::problems::ProblemKind;
+use keyhole_manager::problems::{ProblemKind, Severity};
 use keyhole_proto::v1;
 use keyhole_terminal::failure::Failure;
 use keyhole_terminal::text::natural;
 use maud::{Markup, html};
 
-use super::components::{
-    MAX_ROWS, Page, PageContext, Tone, command, pluralize, state, table, text,
-};
+use super::components::{Page, Tone, badge, keyed, last_seen, pluralize, table, text};
+use super::context::PageContext;
 use super::lists::node_table;
-use super::route::{ObjectKind, Query};
+use super::problems::{has_kind, problem_list};
 use crate::commands::cluster::status::EXIT_UNUSABLE;
 use crate::commands::status;
 
@@ -22,10 +21,16 @@ pub(super) async fn page(ctx: &mut PageContext<'_>) -> Result<Page, Failure> {
         status::fetch_problems(&mut ctx.manager).await?;
     // Without a quorum, the managers still list their problems, but no nodes.
     let has_quorum = problems.iter().all(|problem| problem.exit_code < u32::from(EXIT_UNUSABLE));
-    let totals = if has_quorum { cluster.as_ref() } else { None };
-    let mut sections = vec![summary(&problems, totals), problem_list(&problems)];
+    let (hidden, visible): (Vec<_>, Vec<_>) =
+        problems.iter().partition(|problem| has_kind(problem, ProblemKind::NotShown));
+    let header = if has_quorum {
+        summary(&visible, !hidden.is_empty(), cluster.as_ref())
+    } else {
+        outage(&visible)
+    };
+    let mut sections = vec![header, problem_list(&visible)];
     if let Some(cluster) = &cluster {
-        sections.push(managers(cluster, ctx));
+        sections.push(managers(cluster, has_quorum, ctx.now));
     }
     if has_quorum {
         let mut nodes = ctx.manager.api.list_nodes(v1::ListRequest {}).await?.into_inner().nodes;
@@ -34,7 +39,7 @@ pub(super) async fn page(ctx: &mut PageContext<'_>) -> Result<Page, Failure> {
         });
         let offline = nodes.iter().filter(|node| !node.connected).count();
         sections.push(html! {
-            h2 { "Nodes " span.quiet { (nodes.len() - offline) " connected, " (offline) " away" } }
+            h2 { "Nodes " span.quiet { (nodes.len() - offline) " online, " (offline) " offline" } }
             (node_table(&nodes[..nodes.len().min(SHOWN_NODES)], ctx))
             @if nodes.len() > SHOWN_NODES { p { a href="/nodes" { "All " (nodes.len()) " nodes" } } }
         });
@@ -42,22 +47,37 @@ pub(super) async fn page(ctx: &mut PageContext<'_>) -> Result<Page, Failure> {
     Ok(Page { title: "Overview".to_owned(), sections })
 }
 
-fn is_hidden(problem: &v1::Problem) -> bool {
-    problem.kind == ProblemKind::NotShown.as_str()
+/// Has no count, because an outage makes the list of problems shorter.
+fn outage(problems: &[&v1::Problem]) -> Markup {
+    let is_locked = problems.iter().any(|problem| has_kind(problem, ProblemKind::Locked));
+    html! {
+        div.outage role="alert" {
+            h1 { @if is_locked { "This manager is locked" } @else { "The cluster has no quorum" } }
+            p { "Nothing can be changed through this manager. Running tasks keep their secrets." }
+            p { b { "This page is incomplete:" } " secrets, services and nodes cannot be checked, so their problems are not listed." }
+        }
+    }
 }
 
-fn summary(problems: &[v1::Problem], cluster: Option<&v1::ClusterInfo>) -> Markup {
-    let count =
-        problems.iter().filter(|problem| problem.exit_code > 0 && !is_hidden(problem)).count();
-    let is_limited = problems.iter().any(is_hidden);
+fn summary(
+    problems: &[&v1::Problem],
+    is_limited: bool,
+    cluster: Option<&v1::ClusterInfo>,
+) -> Markup {
+    let mut counts = Vec::new();
+    for (severity, noun) in
+        [(Severity::Critical, "critical problem"), (Severity::Warning, "warning")]
+    {
+        let count = problems.iter().filter(|problem| status::severity(problem) == severity).count();
+        if count > 0 {
+            counts.push(pluralize(count, noun));
+        }
+    }
     html! {
         h1 {
-            @match count {
-                0 if is_limited => "Nothing that you can see needs you",
-                0 => "Nothing needs you",
-                1 => "1 thing needs a person",
-                _ => { (count) " things need a person" },
-            }
+            @if !counts.is_empty() { (counts.join(", ")) }
+            @else if is_limited { "Nothing that you can see needs attention" }
+            @else { "Nothing needs attention" }
         }
         @if is_limited { p.quiet { "There is more that your role or scope does not show." } }
         @if let Some(cluster) = cluster {
@@ -70,76 +90,23 @@ fn summary(problems: &[v1::Problem], cluster: Option<&v1::ClusterInfo>) -> Marku
     }
 }
 
-fn problem_list(problems: &[v1::Problem]) -> Markup {
-    let visible: Vec<_> = problems.iter().filter(|problem| !is_hidden(problem)).collect();
-    html! {
-        @if !visible.is_empty() {
-            ul.problems {
-                @for problem in visible.iter().take(MAX_ROWS) {
-                    li {
-                        (state(if problem.exit_code == 0 { Tone::Plain } else { Tone::Bad }, &problem.heading.to_lowercase()))
-                        div {
-                            p {
-                                @match object_path(problem) {
-                                    Some(path) if problem.name.is_empty() => a href=(path) { (problem.text) },
-                                    Some(path) => { a href=(path) { (problem.name) } ": " (problem.text) },
-                                    None if problem.name.is_empty() => (problem.text),
-                                    None => { b { (problem.name) } ": " (problem.text) },
-                                }
-                                @if !problem.command.is_empty() { ":" }
-                            }
-                            (command(&problem.command))
-                        }
-                    }
-                }
-            }
-            @if visible.len() > MAX_ROWS { p.quiet { "These are the worst " (MAX_ROWS) " of " (visible.len()) "." } }
-        }
-    }
-}
-
-/// The page of a problem's object. Managers and operators have none.
-fn object_path(problem: &v1::Problem) -> Option<String> {
-    use ProblemKind as Kind;
-    let name = &problem.name;
-    let kind = match (
-        Kind::ALL.iter().find(|kind| kind.as_str() == problem.kind)?,
-        problem.subject.as_str(),
-    ) {
-        (Kind::StillInUse | Kind::Rotation | Kind::Canary | Kind::Mismatch, _) | (_, "secret") => {
-            ObjectKind::Secret
-        }
-        (Kind::NoFiles | Kind::TasksFailing | Kind::Restart | Kind::Rollout | Kind::NoNode, _) => {
-            ObjectKind::Service
-        }
-        (Kind::Unknown, _) if !problem.hostname.is_empty() => ObjectKind::Service,
-        (Kind::NodeOffline | Kind::Unknown, _) | (_, "node") if !name.is_empty() => {
-            ObjectKind::Node
-        }
-        (Kind::Unused, _) => return Some(ObjectKind::Secret.path(problem.names.first()?)),
-        (Kind::Sync, _) => {
-            return Some(Query::default().link("/secrets", "q", name.trim_end_matches('*')));
-        }
-        _ => return None,
-    };
-    Some(kind.path(name))
-}
-
-fn managers(cluster: &v1::ClusterInfo, ctx: &PageContext<'_>) -> Markup {
-    let rows = cluster.managers.iter().map(|manager| {
+fn managers(cluster: &v1::ClusterInfo, has_quorum: bool, now: u64) -> Markup {
+    let mut managers = Vec::from_iter(&cluster.managers);
+    managers.sort_by_key(|manager| manager.reached);
+    let rows = managers.into_iter().map(|manager| {
         let status = html! {
-            @match (manager.leader, manager.reached) {
-                (true, _) => (state(Tone::Good, "leader")),
-                (_, true) => (state(Tone::Good, "reachable")),
-                _ => (state(Tone::Bad, "away")),
+            @match (manager.reached, has_quorum) {
+                (false, _) => (badge(Tone::Warning, "unreachable")),
+                (true, false) => (badge(Tone::Uncertain, "running, no quorum")),
+                (true, true) => (badge(Tone::Good, if manager.leader { "leader" } else { "reachable" })),
             }
-            @if manager.away_since != 0 { span.quiet { ", left " (ctx.ago(manager.away_since)) } }
+            (last_seen(manager.away_since, now))
             @if !manager.trouble.is_empty() { " " span.quiet { (manager.trouble) } }
         };
-        [text(&manager.hostname), status, text(&manager.address), text(&manager.version)]
+        [keyed(manager.member, &manager.hostname), status, text(&manager.address), text(&manager.version)]
     });
     html! {
         h2 { "Managers" }
-        (table(["Manager", "State", "Address", "Version"], rows, &text("This manager does not know the others now.")))
+        (table(["Manager", "State", "Address", "Version"], rows, &text("This manager cannot list the managers now.")))
     }
 }

@@ -2,17 +2,21 @@
 
 use keyhole_client::manager::object_request;
 use keyhole_domain::rollback_command;
+use keyhole_manager::problems::ProblemKind;
 use keyhole_proto::v1;
 use keyhole_terminal::failure::Failure;
-use keyhole_terminal::render::listing::truncate_id;
-use keyhole_terminal::text::{natural, size, time};
+use keyhole_terminal::text::{natural, size};
 use maud::{Markup, html};
 
 use super::components::{
-    Page, PageContext, Tone, command, heading, labels, link, links, node_link, state, table, text,
-    timestamp,
+    Badge, Page, Tone, ago, badge, command, expiry, heading, keyed, labels, link, links, node_link,
+    table, text,
 };
+use super::context::PageContext;
+use super::problems::{concerning, has_kind, problem_list};
+use super::rollouts::rollout_section;
 use super::route::ObjectKind;
+use super::tasks::{task_name, used_versions};
 use crate::commands::secret::{TaskProgress, advice, canary, readers, status};
 
 /// A segment of the progress bar.
@@ -32,7 +36,7 @@ const SEGMENTS: [(Segment, &str, Tone); 7] = [
     (Segment::Canary, "canary", Tone::Plain),
     (Segment::Progress(TaskProgress::Waiting), "waiting", Tone::Uncertain),
     (Segment::Progress(TaskProgress::Unknown), "unknown", Tone::Uncertain),
-    (Segment::Progress(TaskProgress::Outdated), "outdated", Tone::Bad),
+    (Segment::Progress(TaskProgress::Outdated), "outdated", Tone::Warning),
 ];
 /// The access table lists at most this many nodes.
 const SHOWN_NODES: usize = 8;
@@ -53,13 +57,21 @@ pub(super) async fn page(name: &str, ctx: &mut PageContext<'_>) -> Result<Page, 
             .cmp(&(order(b), &b.service))
             .then_with(|| natural::compare(&a.hostname, &b.hostname))
     });
+    let rollouts = ctx.rollouts_of_secret(&secret.id).await?;
+    let problems = ctx.problems_once_loaded().await?;
+    let mut problems = concerning(&problems, ObjectKind::Secret, &secret.name);
+    // The page has newer details on these.
+    let covered = [ProblemKind::StillInUse, ProblemKind::Canary, ProblemKind::Rollout];
+    problems.retain(|problem| !covered.iter().any(|kind| has_kind(problem, *kind)));
     let facts = html! {
-        p.quiet { "Version " (status.current) @if !secret.origin.is_empty() { ", from " (secret.origin) } @if secret.is_result { ", made by a template" } }
-        p { (labels(&secret.labels)) }
+        p.quiet { "Version " (status.current) @if !secret.origin.is_empty() { ", from " (secret.origin) } @if secret.is_result { ", rendered from a template" } }
+        p { (labels(ObjectKind::Secret, &secret.labels)) }
     };
     let sections = vec![
         heading("secret", &secret.name, &secret.name, &facts),
+        problem_list(&problems),
         rotation(&status),
+        rollout_section(&rollouts),
         tasks(&status, ctx),
         versions(&secret, ctx),
         access_section(&secret, access.as_ref()),
@@ -78,15 +90,38 @@ fn task_segment(task: &v1::TaskDelivery, status: &v1::SecretDelivery) -> Segment
     }
 }
 
-fn rotation(status: &v1::SecretDelivery) -> Markup {
-    let counts = SEGMENTS.map(|(segment, ..)| {
+fn segment_counts(status: &v1::SecretDelivery) -> [usize; SEGMENTS.len()] {
+    SEGMENTS.map(|(segment, ..)| {
         let hidden = if segment == Segment::Progress(TaskProgress::Unknown) {
             status.hidden as usize
         } else {
             0
         };
         hidden + status.tasks.iter().filter(|task| task_segment(task, status) == segment).count()
-    });
+    })
+}
+
+/// The worst segment of a secret's progress bar, for its row in a list.
+pub(super) fn delivery_badge(mut status: v1::SecretDelivery) -> Badge {
+    let has_idle_holders = !readers::idle_holders(&status).is_empty();
+    status.tasks = status::one_per_task(&status);
+    let counts = segment_counts(&status);
+    let total: usize = counts.iter().sum();
+    match SEGMENTS.into_iter().zip(counts).rfind(|(_, count)| *count > 0) {
+        None => badge(Tone::Plain, "no running task"),
+        Some(((Segment::Progress(TaskProgress::Read | TaskProgress::Delivered), ..), _)) => {
+            let is_proven = counts[0] == total && !has_idle_holders;
+            badge(
+                if is_proven { Tone::Good } else { Tone::Plain },
+                format!("{} of {total} read", counts[0]),
+            )
+        }
+        Some(((_, word, tone), count)) => badge(tone, format!("{count} of {total} {word}")),
+    }
+}
+
+fn rotation(status: &v1::SecretDelivery) -> Markup {
+    let counts = segment_counts(status);
     let total: usize = counts.iter().sum();
     let summary = readers::summary(status);
     let name = &status.name;
@@ -102,16 +137,16 @@ fn rotation(status: &v1::SecretDelivery) -> Markup {
                 ul.legend {
                     @for ((segment, word, tone), count) in SEGMENTS.iter().zip(counts) {
                         @if count > 0 || matches!(segment, Segment::Progress(_)) {
-                            li.none[count == 0] { (state(*tone, &format!("{count} {word}"))) }
+                            li.none[count == 0] { (badge(*tone, format!("{count} {word}"))) }
                         }
                     }
                 }
             }
             @if let Some(trial) = &status.trial {
                 @for canary in &trial.canaries {
-                    p { "Version " (trial.version) " is on trial in " (canary::describe_task(canary)) @if !canary.is_running { ", which has ended" } "." }
+                    p { "Canary version " (trial.version) " is in " (canary::describe_task(canary)) @if !canary.is_running { ", which has exited" } "." }
                 }
-                p { "To end the trial: " (command(&rollback_command(&[(name, status.current)]))) }
+                p { "To cancel the canary: " (command(&rollback_command(&[(name, status.current)]))) }
             }
             @for text in readers::idle_holders(status) { p { (text) "." } }
             @for line in advice::lines(status) { p.quiet { (line) } }
@@ -128,18 +163,19 @@ fn tasks(status: &v1::SecretDelivery, ctx: &PageContext<'_>) -> Markup {
             .as_ref()
             .map(|reads| &reads.program)
             .filter(|program| !program.is_empty() && progress != TaskProgress::Outdated);
+        let name = if task.pod.is_empty() { readers::workload(task) } else { Some(task.pod.as_str()) };
         [
-            html! { @if let Some((_, word, tone)) = segment { (state(*tone, word)) } },
+            keyed(format!("{} {}", task.node, task.task), task_name(&task.task, name)),
+            html! { @if let Some((_, word, tone)) = segment { (badge(*tone, *word)) } },
             html! { (link(ObjectKind::Service, &task.service)) @if !task.template.is_empty() { span.quiet { " through " (task.template) } } },
             node_link(&task.node, &task.hostname),
-            html! { code { @if task.pod.is_empty() { (truncate_id(&task.task, false)) } @else { (task.pod) } } @if let Some(name) = readers::workload(task) { " " (name) } },
-            html! { @if task.version == 0 { "none" } @else { (task.version) } @if task.version != task.entitled { span.quiet { " → " (task.entitled) } } },
+            used_versions(task),
             html! { bdi { (readers::last_read(task, ctx.now).replacen(", Less ", ", less ", 1).replacen(", About ", ", about ", 1)) @if let Some(program) = program { ": " (program) } } },
         ]
     });
     html! {
         h2 { "Tasks" }
-        (table(["State", "Service", "Node", "Task", "Version", "Last read"], rows, &text("You see no running task that has it.")))
+        (table(["Task", "State", "Service", "Node", "Uses", "Last read"], rows, &text("No running task in your scope has this secret.")))
     }
 }
 
@@ -147,30 +183,24 @@ fn versions(secret: &v1::SecretInfo, ctx: &PageContext<'_>) -> Markup {
     let rows = secret.versions.iter().rev().map(|version| {
         let marks = html! {
             (version.version) " "
-            @if version.current { span.label { "current" } } @else if !version.trial.is_empty() { span.label { (version.trial) } }
+            @if version.current { span.label { "current" } } @else if version.trial == "failed" { span.label { "failed canary" } } @else if !version.trial.is_empty() { span.label { "canary" } }
             @if version.pinned { " " span.label { "pinned" } }
         };
-        let expiry = html! {
-            @match version.expires_at {
-                0 => span.quiet { "not known" },
-                at => time title=(timestamp(at)) { (time::expiry(at, ctx.now)) },
-            }
-        };
         [
-            marks,
-            ctx.ago(version.created_at),
+            keyed(version.version, marks),
+            ago(version.created_at, ctx.now),
             text(&version.author),
-            expiry,
+            expiry(version, ctx.now),
             text(size::human(version.size)),
         ]
     });
-    html! { h2 { "Versions" } (table(["Version", "Made", "By", "End", "Size"], rows, &text(""))) }
+    html! { h2 { "Versions" } (table(["Version", "Created", "By", "Expires", "Size"], rows, &text(""))) }
 }
 
 fn access_section(secret: &v1::SecretInfo, access: Option<&v1::AuditAnswer>) -> Markup {
     let Some(access) = access else {
         return html! {
-            h2 { "Who can get it" }
+            h2 { "Who has access" }
             p { "Services in your scope with a grant: " (links(ObjectKind::Service, &secret.services)) }
             p.quiet { "Only an admin or an auditor sees the whole list." }
         };
@@ -188,12 +218,12 @@ fn access_section(secret: &v1::SecretInfo, access: Option<&v1::AuditAnswer>) -> 
             "service" => link(ObjectKind::Service, &row.actor),
             _ => text(&row.actor),
         };
-        rows.push([text(&row.action), name, text(&row.text)]);
+        rows.push([text(&row.action), keyed(&row.actor, name), text(&row.text)]);
     }
     let hidden = nodes.saturating_sub(SHOWN_NODES);
     html! {
-        h2 { "Who can get it" }
-        @for gap in &access.gaps { p { (state(Tone::Uncertain, "May be incomplete:")) " " (gap.why) } }
+        h2 { "Who has access" }
+        @for gap in &access.gaps { p { (badge(Tone::Uncertain, "May be incomplete:")) " " (gap.why) } }
         (table(["Kind", "Name", "How"], rows.into_iter(), &text("Nobody in your scope.")))
         @if hidden > 0 { p.quiet { (hidden) " more rows about nodes: " (command(&format!("keyhole secret access {}", secret.name))) } }
     }

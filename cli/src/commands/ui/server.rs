@@ -6,7 +6,6 @@
 use std::convert::Infallible;
 use std::net::Ipv4Addr;
 use std::sync::Arc;
-use std::sync::atomic::AtomicBool;
 use std::time::Duration;
 
 use axum::Router;
@@ -24,7 +23,8 @@ use tokio::net::TcpListener;
 use tokio::time::{Instant, sleep, timeout};
 use tonic::Code;
 
-use super::components::{Page, PageContext, frame};
+use super::components::{Page, frame};
+use super::context::{Cache, PAUSE_FACTOR, PageContext};
 use super::route::{ObjectKind, Query, Route};
 use super::{history, lists, objects, overview, secret};
 
@@ -38,8 +38,6 @@ const INITIAL_LATENCY: Duration = Duration::from_secs(2);
 const RETRY_INTERVAL: Duration = Duration::from_secs(1);
 const SECRET_INTERVAL: Duration = Duration::from_millis(300);
 const PAGE_INTERVAL: Duration = Duration::from_secs(2);
-/// An open page must not keep the managers busy, so it pauses for this multiple of its latency.
-const PAUSE_FACTOR: u32 = 4;
 
 pub(in crate::commands) struct UiServer {
     listener: TcpListener,
@@ -50,7 +48,7 @@ struct Site {
     global: GlobalOptions,
     port: u16,
     token: String,
-    is_audit_denied: AtomicBool,
+    cache: Cache,
 }
 
 /// The state of one open page between two updates.
@@ -79,10 +77,9 @@ impl UiServer {
         let port = listener.local_addr().map_err(to_failure)?.port();
         let mut bytes = [0; 16];
         getrandom::fill(&mut bytes)
-            .map_err(|error| Failure::new(format!("cannot make a token: {error}")))?;
+            .map_err(|error| Failure::new(format!("cannot generate a token: {error}")))?;
         let token = format!("{:032x}", u128::from_le_bytes(bytes));
-        let site =
-            Site { global: global.clone(), port, token, is_audit_denied: AtomicBool::new(false) };
+        let site = Site { global: global.clone(), port, token, cache: Cache::default() };
         Ok(Self { listener, site: Arc::new(site) })
     }
 
@@ -94,7 +91,7 @@ impl UiServer {
     pub(in crate::commands) async fn serve(self) -> Failure {
         let served =
             axum::serve(self.listener, Router::new().fallback(handle).with_state(self.site)).await;
-        Failure::new(format!("cannot serve the page any more: {:?}", served.err()))
+        Failure::new(format!("the web UI stopped: {:?}", served.err()))
     }
 }
 
@@ -123,7 +120,7 @@ impl Site {
             .iter()
             .any(|host| header("host") == format!("{host}:{}", self.port).as_bytes())
         {
-            let message = "This page answers only under the address that 'keyhole ui' has printed. A tunnel needs the same port at both ends.\n";
+            let message = "Use the URL that 'keyhole ui' printed. A tunnel needs the same port at both ends.\n";
             return (StatusCode::MISDIRECTED_REQUEST, message).into_response();
         }
         if request.method != Method::GET {
@@ -168,6 +165,7 @@ impl Site {
         action: impl AsyncFnOnce(&mut PageContext<'_>) -> Result<T, Failure>,
     ) -> Result<T, Failure> {
         let work = async {
+            let is_loading = manager.is_none();
             let client = match manager.take() {
                 Some(client) => client,
                 None => ManagerClient::connect(&self.global).await?,
@@ -176,7 +174,8 @@ impl Site {
                 manager: client,
                 query,
                 now: time::now(),
-                is_audit_denied: &self.is_audit_denied,
+                is_loading,
+                cache: &self.cache,
             };
             let answer = action(&mut request).await?;
             *manager = Some(request.manager);
@@ -184,7 +183,7 @@ impl Site {
         };
         timeout(RENDER_TIMEOUT, work)
             .await
-            .unwrap_or_else(|_| Err(Failure::new("no answer within a minute")))
+            .unwrap_or_else(|_| Err(Failure::new("timed out after a minute")))
     }
 
     /// An endless stream of updates to the page.
@@ -254,21 +253,21 @@ fn is_unavailable(failure: &Failure) -> bool {
 /// Returns the page for a failure. It replaces all data, so that nothing stale looks current.
 fn error_page(failure: &Failure) -> Page {
     let (title, advice) = match failure.grpc_code() {
-        Some(Code::PermissionDenied) => {
-            ("Your context may not see this", "This page has its rights.")
-        }
+        Some(Code::PermissionDenied) => (
+            "Permission denied",
+            "The web UI has the role and scope of the context that started it.",
+        ),
         Some(Code::Unimplemented) => ("This manager is too old", "Upgrade the managers to 0.3."),
         Some(Code::NotFound | Code::InvalidArgument) => {
             ("Not found", "It may have been removed, or be outside your scope.")
         }
         _ => (
-            "The managers do not answer",
+            "The managers are not responding",
             "Nothing is shown, because it could be out of date. This page keeps trying.",
         ),
     };
     // Show only the cause, because a page makes no change whose outcome could be in doubt.
     let message = failure.cause();
-    let section =
-        html! { div.failure role="alert" { h1 { (title) } p { (advice) } p.quiet { (message) } } };
+    let section = html! { div.failure role="alert" { h1 { (title) } p { (advice) } p.quiet { (message) } p { a href="/" { "Go to the overview" } } } };
     Page { title: title.to_owned(), sections: vec![section] }
 }

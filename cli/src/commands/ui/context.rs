@@ -1,0 +1,138 @@
+//! Fetches the data that several pages need.
+
+use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering};
+use std::time::Duration;
+
+use futures::stream::{self, StreamExt};
+use keyhole_client::manager::{ManagerClient, object_request};
+use keyhole_proto::v1;
+use keyhole_terminal::failure::Failure;
+use tokio::sync::Mutex;
+use tokio::time::Instant;
+use tonic::Code;
+
+use super::route::Query;
+
+/// An open page must not keep the managers busy, so it pauses for this multiple of its latency.
+pub(super) const PAUSE_FACTOR: u32 = 4;
+const PROBLEMS_LIFETIME: Duration = Duration::from_secs(2);
+/// A page's worth, so that a node that hangs delays a list only once.
+const CONCURRENT_REQUESTS: usize = 50;
+
+pub(super) type Problems = Arc<[v1::Problem]>;
+
+/// What all open pages share.
+#[derive(Default)]
+pub(super) struct Cache {
+    is_audit_denied: AtomicBool,
+    /// The latest list, and when it expires.
+    problems: Mutex<Option<(Problems, Instant)>>,
+}
+
+pub(super) struct PageContext<'a> {
+    pub(super) manager: ManagerClient,
+    pub(super) query: &'a Query,
+    pub(super) now: u64,
+    /// Whether the page is still empty, so that somebody waits for it.
+    pub(super) is_loading: bool,
+    pub(super) cache: &'a Cache,
+}
+
+impl PageContext<'_> {
+    /// Queries the audit log. Returns `None` if the role may not do that.
+    /// A denial is cached, because each one is audited.
+    pub(super) async fn audit(
+        &mut self,
+        query: v1::AuditQuestion,
+    ) -> Result<Option<v1::AuditAnswer>, Failure> {
+        if self.cache.is_audit_denied.load(Ordering::Relaxed) {
+            return Ok(None);
+        }
+        match self.manager.api.ask_audit(query).await {
+            Err(status) if status.code() == Code::PermissionDenied => {
+                self.cache.is_audit_denied.store(true, Ordering::Relaxed);
+                Ok(None)
+            }
+            answer => Ok(Some(answer?.into_inner())),
+        }
+    }
+
+    pub(super) async fn problems(&mut self) -> Result<Problems, Failure> {
+        if let Some(problems) = self.cached_problems().await {
+            return Ok(problems);
+        }
+        let started = Instant::now();
+        let request = v1::ListProblemsRequest { skip_unused: true };
+        let problems: Problems =
+            self.manager.api.list_problems(request).await?.into_inner().problems.into();
+        let lifetime =
+            (started.elapsed() * PAUSE_FACTOR).clamp(PROBLEMS_LIFETIME, 5 * PROBLEMS_LIFETIME);
+        *self.cache.problems.lock().await = Some((problems.clone(), Instant::now() + lifetime));
+        Ok(problems)
+    }
+
+    /// As [`Self::problems`], but the page of one object does not wait for all nodes while it loads.
+    pub(super) async fn problems_once_loaded(&mut self) -> Result<Problems, Failure> {
+        if self.is_loading {
+            Ok(self.cached_problems().await.unwrap_or_default())
+        } else {
+            self.problems().await
+        }
+    }
+
+    async fn cached_problems(&self) -> Option<Problems> {
+        let (problems, expiry) = self.cache.problems.lock().await.clone()?;
+        (Instant::now() < expiry).then_some(problems)
+    }
+
+    /// Asks the nodes about these secrets. A secret that was just removed is left out.
+    pub(super) async fn deliveries(
+        &self,
+        secrets: Vec<String>,
+    ) -> Result<Vec<v1::SecretDelivery>, Failure> {
+        let requests = secrets.into_iter().map(|secret| {
+            let mut api = self.manager.api.clone();
+            async move { api.secret_status(object_request(&secret)).await }
+        });
+        let mut responses = stream::iter(requests).buffered(CONCURRENT_REQUESTS);
+        let mut deliveries = Vec::new();
+        while let Some(response) = responses.next().await {
+            match response {
+                Err(status) if status.code() == Code::NotFound => {}
+                response => deliveries.push(response?.into_inner()),
+            }
+        }
+        Ok(deliveries)
+    }
+
+    pub(super) async fn rollouts_of_secret(
+        &mut self,
+        id: &str,
+    ) -> Result<Vec<v1::RolloutInfo>, Failure> {
+        self.rollouts(v1::RolloutStatusRequest {
+            secrets: vec![id.to_owned()],
+            ..Default::default()
+        })
+        .await
+    }
+
+    pub(super) async fn health_of_services(
+        &mut self,
+        ids: Vec<String>,
+    ) -> Result<Vec<v1::RolloutInfo>, Failure> {
+        self.rollouts(v1::RolloutStatusRequest { services: ids, ..Default::default() }).await
+    }
+
+    async fn rollouts(
+        &mut self,
+        request: v1::RolloutStatusRequest,
+    ) -> Result<Vec<v1::RolloutInfo>, Failure> {
+        let request = v1::RolloutStatusRequest { with_replicas: true, ..request };
+        match self.manager.api.rollout_status(request).await {
+            // Managers before 0.4 know no rollouts.
+            Err(status) if status.code() == Code::Unimplemented => Ok(Vec::new()),
+            response => Ok(response?.into_inner().rollouts),
+        }
+    }
+}

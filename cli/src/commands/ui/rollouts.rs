@@ -1,0 +1,121 @@
+//! Shows the health of a service, and the progress of its rollout.
+
+use keyhole_proto::v1::replica_info::State;
+use keyhole_proto::v1::{self, rollout_info::Phase};
+use keyhole_terminal::text::natural;
+use maud::{Markup, Render, html};
+
+use super::components::{Badge, Tone, badge, keyed, link, node_link, table, text};
+use super::route::ObjectKind;
+
+fn describe(state: State) -> (Tone, &'static str) {
+    match state {
+        State::Failed => (Tone::Critical, "failed"),
+        State::Unhealthy => (Tone::Warning, "unhealthy"),
+        State::Outdated => (Tone::Warning, "outdated"),
+        State::Unknown => (Tone::Uncertain, "unknown"),
+        State::Restarting => (Tone::Busy, "restarting"),
+        State::Starting => (Tone::Busy, "starting"),
+        State::Monitored => (Tone::Busy, "being monitored"),
+        State::Queued => (Tone::Plain, "queued"),
+        State::Done => (Tone::Good, "done"),
+        State::Healthy => (Tone::Good, "healthy"),
+    }
+}
+
+fn progress_badge(replica: &v1::ReplicaInfo) -> Badge {
+    let (tone, word) = describe(replica.state());
+    badge(tone, word)
+}
+
+/// Away from its rollout, a replica that is done is just healthy.
+pub(super) fn replica_badge(replica: &v1::ReplicaInfo) -> Badge {
+    if replica.state() == State::Done {
+        badge(Tone::Good, "healthy")
+    } else {
+        progress_badge(replica)
+    }
+}
+
+/// A service is healthy only if every node with a task has said so.
+pub(super) fn service_health(service: &v1::ServiceInfo, report: Option<&v1::RolloutInfo>) -> Badge {
+    let Some(report) = report else { return badge(Tone::Plain, "not checked") };
+    let states = report.replicas.iter().map(|replica| describe(replica.state()));
+    let worst = states.clone().min();
+    if report.unreported_tasks > 0 && worst.is_none_or(|(tone, _)| tone > Tone::Uncertain) {
+        return badge(
+            Tone::Uncertain,
+            format!("{} of {} unknown", report.unreported_tasks, service.running),
+        );
+    }
+    match worst {
+        None => badge(Tone::Plain, "not running"),
+        Some((Tone::Good, _)) => badge(Tone::Good, "healthy"),
+        Some((tone, word)) => {
+            let count = states.filter(|state| *state == (tone, word)).count();
+            badge(tone, format!("{count} of {} {word}", report.replicas.len()))
+        }
+    }
+}
+
+/// `None` if nothing restarts, has failed or has been proven healthy.
+fn phase_badge(rollout: &v1::RolloutInfo) -> Option<Badge> {
+    let is_complete = rollout.unreported_tasks == 0
+        && rollout.replicas.iter().all(|replica| progress_badge(replica).tone == Tone::Good);
+    Some(match rollout.phase() {
+        Phase::Idle => return None,
+        Phase::Failed if rollout.is_paused => badge(Tone::Warning, "paused"),
+        Phase::Failed => badge(Tone::Critical, "failed"),
+        Phase::Held => badge(Tone::Warning, "held back"),
+        Phase::Waiting => badge(Tone::Busy, "in progress"),
+        Phase::Healthy if rollout.summary.is_none() => return None,
+        Phase::Healthy if is_complete => badge(Tone::Good, "complete"),
+        Phase::Healthy => badge(Tone::Uncertain, "incomplete"),
+    })
+}
+
+pub(super) fn rollout_section(rollouts: &[v1::RolloutInfo]) -> Markup {
+    let mut shown: Vec<_> =
+        rollouts.iter().filter_map(|rollout| Some((phase_badge(rollout)?, rollout))).collect();
+    shown.sort_by_key(|(phase, rollout)| (phase.tone, &rollout.service));
+    html! {
+        @if !shown.is_empty() {
+            h2 { "Rollout" }
+            ul.problems.rollouts { @for (phase, rollout) in &shown { (item(phase, rollout)) } }
+        }
+    }
+}
+
+fn item(phase: &Badge, rollout: &v1::RolloutInfo) -> Markup {
+    html! {
+        li {
+            div { (keyed(&rollout.service, phase)) }
+            div {
+                p {
+                    @if rollout.service.is_empty() { "A service outside your scope" } @else { (link(ObjectKind::Service, &rollout.service)) }
+                    @if let Some(summary) = &rollout.summary { ": " (summary) }
+                }
+                @for note in &rollout.notes { p.quiet { (note) } }
+                @if rollout.phase() == Phase::Failed { @for line in &rollout.advice { p.quiet { (line) } } }
+                @if rollout.phase() != Phase::Healthy && !rollout.replicas.is_empty() { (replica_table(&rollout.replicas)) }
+            }
+        }
+    }
+}
+
+fn replica_table(replicas: &[v1::ReplicaInfo]) -> Markup {
+    let mut replicas: Vec<_> =
+        replicas.iter().map(|replica| (progress_badge(replica), replica)).collect();
+    replicas.sort_by(|(a_state, a), (b_state, b)| {
+        a_state.tone.cmp(&b_state.tone).then_with(|| natural::compare(&a.name, &b.name))
+    });
+    let rows = replicas.iter().map(|(state, replica)| {
+        [
+            keyed(format!("{} {}", replica.node, replica.name), html! { bdi { (replica.name) } }),
+            state.render(),
+            node_link(&replica.node, &replica.hostname),
+            html! { @if let Some(detail) = &replica.detail { bdi.quiet { (detail) } } },
+        ]
+    });
+    table(["Task", "Progress", "Node", "Details"], rows, &text(""))
+}
