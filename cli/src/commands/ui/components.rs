@@ -66,7 +66,7 @@ pub(super) fn frame(route: &Route, query: &Query) -> Markup {
                 title { "Keyhole" }
                 link rel="icon" href="/icon.svg";
                 link rel="stylesheet" href="/ui.css";
-                script src="/ui.js" defer {}
+                script type="module" src="/ui.js" {}
             }
             body {
                 a.skip href="#main" { "Skip to the content" }

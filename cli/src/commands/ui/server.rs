@@ -1,6 +1,6 @@
 //! Serves the pages on loopback.
 //!
-//! Invariant: without the token, a caller gets only the empty frame of a page, its script and its
+//! Invariant: without the token, a caller gets only the empty frame of a page, its scripts and its
 //! styles. The token is not a cookie, because a browser would send that to all ports of 127.0.0.1.
 
 use std::convert::Infallible;
@@ -13,6 +13,7 @@ use axum::body::Body;
 use axum::extract::{Request, State};
 use axum::http::{HeaderName, Method, StatusCode, header};
 use axum::response::{IntoResponse, Response};
+use futures::stream::{self, StreamExt};
 use keyhole_client::manager::ManagerClient;
 use keyhole_client::options::global::GlobalOptions;
 use keyhole_terminal::failure::Failure;
@@ -38,6 +39,8 @@ const INITIAL_LATENCY: Duration = Duration::from_secs(2);
 const RETRY_INTERVAL: Duration = Duration::from_secs(1);
 const SECRET_INTERVAL: Duration = Duration::from_millis(300);
 const PAGE_INTERVAL: Duration = Duration::from_secs(2);
+/// Empty lines let the browser tell slow managers from a lost `keyhole ui` process.
+const HEARTBEAT_INTERVAL: Duration = Duration::from_millis(500);
 
 pub(in crate::commands) struct UiServer {
     listener: TcpListener,
@@ -134,15 +137,18 @@ impl Site {
         match (path, path.strip_prefix("/live").and_then(Route::parse), Route::parse(path)) {
             ("/ui.css", ..) => content("text/css", include_str!("ui.css")),
             ("/ui.js", ..) => content("text/javascript", include_str!("ui.js")),
+            ("/patch.js", ..) => content("text/javascript", include_str!("patch.js")),
+            ("/token.js", ..) => content("text/javascript", include_str!("token.js")),
             ("/icon.svg", ..) => content("image/svg+xml", include_str!("icon.svg")),
             (.., Some(route)) => {
                 content("text/html; charset=utf-8", frame(&route, &query).into_string())
             }
-            (_, None, _) if path != "/export" => {
+            (_, None, _) if !matches!(path, "/export" | "/check") => {
                 let message = "There is no such page. The paths begin with /secrets, /services, /nodes or /history.\n";
                 (StatusCode::NOT_FOUND, message).into_response()
             }
             _ if !has_token => StatusCode::UNAUTHORIZED.into_response(),
+            ("/check", ..) => StatusCode::NO_CONTENT.into_response(),
             (_, None, _) => {
                 match self
                     .with_context(&mut None, &query, async |ctx| history::export(ctx).await)
@@ -196,10 +202,10 @@ impl Site {
             pause: Duration::ZERO,
             last_latency: INITIAL_LATENCY,
         };
-        Body::from_stream(futures::stream::unfold(page, |mut page| async move {
-            let line = page.next_update().await;
-            Some((Ok::<_, Infallible>(line), page))
-        }))
+        let updates =
+            stream::unfold(page, |mut page| async move { Some((page.next_update().await, page)) });
+        let heartbeats = stream::repeat(HEARTBEAT_INTERVAL).then(sleep).map(|()| "\n".to_owned());
+        Body::from_stream(stream::select(updates, heartbeats).map(Ok::<_, Infallible>))
     }
 }
 

@@ -1,79 +1,96 @@
 // Fills the frame with the sections that the server streams. The server has escaped their texts.
-'use strict';
+import { patchChildren } from './patch.js';
+import { fetchWithToken, requestToken, shareToken } from './token.js';
 
-// How much later than announced the next page may come, before the present one counts as old.
+// How much later than announced an update may come, before the page counts as stale.
 const LATE_DELAY = 2000;
-// If the next page takes longer, the present one says how old it is.
+// The server sends a heartbeat twice a second.
+const SILENCE_TIMEOUT = 3000;
+// If the next update takes longer, the page says how old it is.
 const SLOW_DELAY = 5000;
 const DOWNLOAD_TIMEOUT = 60000;
 const main = document.getElementById('main');
 const notice = document.getElementById('notice');
 
-if (/^#[0-9a-f]{32}$/.test(location.hash)) {
-  sessionStorage.token = location.hash.slice(1);
-  history.replaceState(null, '', location.pathname + location.search);
-}
-const ask = (path, signal) => fetch(path, { signal, headers: { 'X-Keyhole-Token': sessionStorage.token ?? '' } });
-
-let shown = [];
-let lateTimer;
+// The next update is late after this time.
+let deadline;
+let silenceTimer;
 let stream;
 
-// Takes all data away, because it may be out of date.
-function withdraw(why) {
-  clearTimeout(lateTimer);
-  notice.textContent = why;
+// Removes all data, because it may be out of date.
+function clear(reason) {
+  if (notice.textContent !== reason) notice.textContent = reason;
   main.replaceChildren();
-  shown = [];
 }
 
 function show({ title, sections, within }) {
   document.title = `${title} · Keyhole`;
-  const age = `The managers take long to answer, so this is from ${new Date().toLocaleTimeString()}.`;
-  notice.textContent = within > SLOW_DELAY && !sections[0].includes('class="failure"') ? age : '';
-  while (main.children.length > sections.length) main.lastChild.remove();
-  sections.forEach((html, place) => {
-    if (html === shown[place]) return;
-    const section = main.children[place] ?? main.appendChild(document.createElement('section'));
-    // Rows move, so the focus follows what a control is, and not its place.
-    const focused = document.activeElement;
-    const twins = () => [...section.querySelectorAll('a, button, input')].filter((it) => it.isEqualNode(focused));
-    const number = twins().indexOf(focused);
-    section.innerHTML = html;
-    twins()[number]?.focus({ preventScroll: true });
-  });
-  shown = sections;
-  clearTimeout(lateTimer);
-  lateTimer = setTimeout(withdraw, within + LATE_DELAY, 'The managers do not answer. Nothing is shown, because it could be out of date.');
+  const page = document.createElement('template');
+  page.innerHTML = sections.map((html) => `<section>${html}</section>`).join('');
+  patchChildren(main, page.content);
+  main.ariaBusy = false;
+  const age = `The managers are slow, so this is from ${new Date().toLocaleTimeString()}.`;
+  notice.textContent = within > SLOW_DELAY && !main.querySelector('.failure') ? age : '';
+  deadline = Date.now() + within + LATE_DELAY;
 }
 
-async function follow() {
+function expectHeartbeat() {
+  clearTimeout(silenceTimer);
+  silenceTimer = setTimeout(() => {
+    deadline = null;
+    clear('“keyhole ui” is not responding. Check that process, and your SSH tunnel if you use one.');
+  }, SILENCE_TIMEOUT);
+}
+
+async function readUpdates(body) {
+  const reader = body.pipeThrough(new TextDecoderStream()).getReader();
+  let rest = '';
+  while (true) {
+    const { value, done } = await reader.read();
+    if (done) return;
+    expectHeartbeat();
+    deadline ??= Date.now() + LATE_DELAY;
+    const lines = (rest + value).split('\n');
+    rest = lines.pop();
+    const update = lines.findLast((line) => line);
+    if (update) {
+      show(JSON.parse(update));
+    } else if (!rest && Date.now() > deadline) {
+      // Only a heartbeat proves that the delay is the managers'.
+      clear('The managers are not responding. Nothing is shown, because it could be out of date.');
+    }
+  }
+}
+
+async function connect() {
   stream?.abort();
-  withdraw('');
+  clearTimeout(silenceTimer);
+  // The old data stays, dimmed, so that a return to this tab keeps its scroll position.
+  main.ariaBusy = true;
   // A tab in the background would only cost the managers work.
   if (document.hidden) return;
   const { signal } = (stream = new AbortController());
-  lateTimer = setTimeout(withdraw, LATE_DELAY, 'Waiting for the managers…');
+  deadline = null;
+  expectHeartbeat();
+  let reason = 'The connection to “keyhole ui” is lost. If it has exited, start it again and open its new URL. If not, reload this page.';
   try {
-    const answer = await ask(`/live${location.pathname}${location.search}`, signal);
-    if (answer.status === 401) {
-      return withdraw(`This tab has no valid token. Open the address that “keyhole ui ${location.pathname}” prints.`);
-    }
-    const reader = answer.body.pipeThrough(new TextDecoderStream()).getReader();
-    for (let rest = '', part; !(part = await reader.read()).done; ) {
-      const lines = (rest + part.value).split('\n');
-      rest = lines.pop();
-      if (lines.length) show(JSON.parse(lines.pop()));
+    const response = await fetchWithToken(`/live${location.pathname}${location.search}`, signal);
+    if (response.status === 401) {
+      requestToken();
+      reason = 'This tab has no valid token. Open the whole URL that “keyhole ui” printed.';
+    } else {
+      await readUpdates(response.body);
     }
   } catch {
-    // The connection has ended, which is said below.
+    // A broken connection has the same message as a closed one.
   }
   if (signal.aborted) return;
-  withdraw('“keyhole ui” has ended. Start it again, and open its new address.');
+  clearTimeout(silenceTimer);
+  clear(reason);
 }
 
 async function save({ export: path, file }) {
-  const answer = await ask(path);
+  const answer = await fetchWithToken(path);
   if (!answer.ok) throw new Error(await answer.text());
   const href = URL.createObjectURL(await answer.blob());
   Object.assign(document.createElement('a'), { href, download: file }).click();
@@ -89,7 +106,7 @@ main.addEventListener('click', async ({ target }) => {
     target.textContent = copy ? 'Copied' : 'Saved';
     setTimeout(() => (target.textContent = title), LATE_DELAY);
   } catch (error) {
-    alert(`That has failed: ${error.message}`);
+    alert(`Failed: ${error.message}`);
   }
 });
 document.addEventListener('keydown', (event) => {
@@ -97,7 +114,8 @@ document.addEventListener('keydown', (event) => {
   event.preventDefault();
   document.getElementById('search').focus();
 });
-document.addEventListener('visibilitychange', follow);
+document.addEventListener('visibilitychange', connect);
 // A new address of the same page differs only in its token.
 window.addEventListener('hashchange', () => location.hash !== '#main' && location.reload());
-follow();
+shareToken(connect);
+connect();
