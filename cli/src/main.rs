@@ -247,7 +247,7 @@ fn dispatch(cli: Cli, console: &mut Console) -> Result<(), Failure> {
         .worker_threads(1)
         .enable_all()
         .build()
-        .map_err(|error| Failure::new(format!("cannot start: {error}")))?;
+        .map_err(|error| Failure::new(format!("cannot start the async runtime: {error}")))?;
     runtime.block_on(dispatch_async(command, &global, console))
 }
 

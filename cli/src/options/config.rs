@@ -264,7 +264,7 @@ impl Layers<'_> {
             let advice = match nearest(key, valid_keys.iter().map(String::as_str)) {
                 Some(intended) => format!("did you mean {intended:?}?"),
                 None if valid_keys.is_empty() => "nothing can be set here".to_owned(),
-                None => format!("known here are {}", valid_keys.join(", ")),
+                None => format!("valid keys are {}", valid_keys.join(", ")),
             };
             let reason =
                 format!("{key:?}{} is not an option or command; {advice}", table_suffix(path));
@@ -358,7 +358,7 @@ impl Layers<'_> {
         value: &Value,
     ) -> Arg {
         let Some(mut values) = to_strings(value) else {
-            let reason = format!("{long:?} must be a text, a number, true or false, or a list");
+            let reason = format!("{long:?} must be a string, a number, true or false, or a list");
             self.record_error(path, long, &reason);
             return arg;
         };
@@ -393,7 +393,7 @@ impl Layers<'_> {
 
 /// The parser for an option of [`RESTRICTING_OPTIONS`] that is set, but empty.
 fn refuse_empty(_: &str) -> Result<String, &'static str> {
-    Err("empty would mean no limit; give a value, or do not set it at all")
+    Err("an empty value would mean no limit; set a value, or leave the option unset")
 }
 
 fn excludes(command: &Command, arg: &Arg, other: &Arg) -> bool {
@@ -604,7 +604,7 @@ mod tests {
             ),
             (
                 "[cluster.join-token]\nzzz = 1",
-                "o.toml, line 2: \"zzz\" in [cluster.join-token] is not an option or command; known here \
+                "o.toml, line 2: \"zzz\" in [cluster.join-token] is not an option or command; valid keys \
                  are quiet, rotate, expiry",
             ),
             (
@@ -613,7 +613,7 @@ mod tests {
             ),
             (
                 "config = '/x'",
-                "o.toml, line 1: \"config\" is not an option or command; known here are host, context, context-dir, \
+                "o.toml, line 1: \"config\" is not an option or command; valid keys are host, context, context-dir, \
                  cert, key, ca, pod-token, node-socket, output, status, ui, secret, service, node, cluster, operator, context, \
                  manager, audit, run, task, rotator, docker, dev",
             ),

@@ -50,6 +50,6 @@ impl LogOptions {
             LogFormat::Text => lines.try_init(),
             LogFormat::Json => lines.json().try_init(),
         };
-        started.map_err(|error| Failure::new(format!("cannot start the log: {error}")))
+        started.map_err(|error| Failure::new(format!("cannot set up logging: {error}")))
     }
 }

@@ -92,8 +92,7 @@ impl Line {
             return Some("systemd ignores it; write NAME=VALUE".to_owned());
         }
         if known.iter().any(|known| known == name) {
-            let reason =
-                "systemd takes the comment for a part of the value; put it on a line of its own";
+            let reason = "systemd treats the comment as part of the value; move it to its own line";
             return self.has_comment.then(|| reason.to_owned());
         }
         if let Some(intended) = intended_variable(&name.to_ascii_uppercase(), known) {

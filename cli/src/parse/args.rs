@@ -13,7 +13,7 @@ use crate::commands::status;
 use crate::commands::{dev, docker, launcher, manager, node, rotator, run, task};
 use crate::parse::{complete, man};
 
-/// Give secrets to applications as plain files
+/// Deliver secrets to applications as plain files
 #[derive(Debug, Parser)]
 #[command(
     name = "keyhole",
@@ -24,8 +24,8 @@ use crate::parse::{complete, man};
         openssl rand -base64 32 | keyhole secret create --trim-newline db_password -\n  \
         keyhole service create web --secret source=db_password,uid=33,mode=0400\n  \
         keyhole run --service web -- ./app            # reads /run/secrets/db_password\n\n\
-        Options can also be environment variables (KEYHOLE_MANAGER_RUN_LISTEN) or stand in --config FILE.\n\
-        Exit codes: 0 done, 1 failed, 2 usage; 'run' has those of its command, and 125 to 127."
+        Options can also be set in the environment (KEYHOLE_MANAGER_RUN_LISTEN) or in --config FILE.\n\
+        Exit codes: 0 success, 1 failure, 2 usage error; 'run' returns its command's code, or 125 to 127."
 )]
 pub(crate) struct Cli {
     #[command(flatten)]
@@ -54,10 +54,14 @@ impl Cli {
 /// The commands below `keyhole`.
 #[derive(Debug, Subcommand)]
 pub(crate) enum Command {
-    /// Show what needs a person, the worst first
+    /// Show what needs attention, most serious first
+    ///
+    /// Start here: this command lists the problems of the whole cluster. For details, use 'keyhole
+    /// cluster status' for the cluster's state and settings, 'keyhole node status' for this
+    /// machine's node, or 'keyhole secret status NAME' for the version that each task uses.
     #[command(after_help = status::help())]
     Status(status::StatusArgs),
-    /// Show in a browser who has which secret, live
+    /// Browse secrets, services and nodes in a read-only web UI
     #[command(after_help = crate::commands::ui::EXAMPLES)]
     Ui(crate::commands::ui::UiArgs),
     /// Create, rotate and remove secrets
@@ -66,46 +70,46 @@ pub(crate) enum Command {
     /// Grant secrets to services
     #[command(subcommand)]
     Service(ServiceCommand),
-    /// Run this machine's node, and manage the nodes of the cluster
+    /// Run this machine's node, and manage the cluster's nodes
     #[command(subcommand)]
     Node(node::NodeCommand),
-    /// Show the cluster, let machines join, and change settings
+    /// Create, join, configure, back up and restore a cluster
     #[command(subcommand)]
     Cluster(ClusterCommand),
-    /// Create and remove operators with a certificate of their own
+    /// Manage operators, their roles (RBAC) and their certificates
     #[command(subcommand)]
     Operator(OperatorCommand),
     /// Switch between clusters
     #[command(subcommand)]
     Context(ContextCommand),
-    /// Run this machine's manager, and manage the managers of the cluster
+    /// Run this machine's manager, and manage the cluster's managers
     #[command(subcommand)]
     Manager(manager::ManagerCommand),
-    /// Ask who changed, read or got a secret, and verify the audit
+    /// Query and verify the audit log
     #[command(subcommand)]
     Audit(AuditCommand),
-    /// Run a command as a task of a service
+    /// Run a command with the secrets of a service
     #[command(after_help = run::EXAMPLES)]
     Run(run::RunArgs),
-    /// Make running processes tasks of a service
+    /// Register running processes as tasks of a service
     #[command(subcommand)]
     Task(task::TaskCommand),
-    /// Change credentials at their source, such as a database
+    /// Rotate credentials at their source, and sync external stores
     #[command(subcommand)]
     Rotator(rotator::RotatorCommand),
-    /// Run Docker's own client, with Keyhole's secrets
+    /// Run the Docker CLI with Keyhole's secrets
     #[command(after_help = docker::EXAMPLES)]
     Docker(docker::DockerArgs),
     /// Write the program that sets environment variables in containers
     #[command(after_help = launcher::EXAMPLES)]
     Launcher(launcher::LauncherArgs),
-    /// Try Keyhole: run a shell or a command with a manager and a node of its own
+    /// Try Keyhole: run a shell or a command in a temporary cluster
     #[command(after_help = dev::EXAMPLES)]
     Dev(dev::DevArgs),
-    /// A process of 'dev'; started by it only
+    /// Run an internal process of 'keyhole dev'
     #[command(hide = true)]
     DevPart(dev::DevPartArgs),
-    /// Print the script that completes commands in a shell
+    /// Print a shell completion script
     #[command(after_help = complete::EXAMPLES)]
     Completion(complete::CompletionArgs),
     /// Write the manual pages of all commands

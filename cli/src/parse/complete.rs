@@ -37,7 +37,7 @@ pub(crate) const EXAMPLES: &str = "Examples:\n  \
     keyhole completion bash > /etc/bash_completion.d/keyhole              # in every new shell\n  \
     keyhole completion zsh > \"${fpath[1]}/_keyhole\"\n  \
     keyhole completion fish > ~/.config/fish/completions/keyhole.fish\n\n\
-    Names come from the cluster of --host, KEYHOLE_HOST or the options file.";
+    Names are completed from the cluster set by --host, KEYHOLE_HOST or the options file.";
 
 /// How long completion waits for the cluster. A person at a prompt does not want to wait longer.
 const CLUSTER_TIMEOUT: Duration = Duration::from_secs(2);
@@ -54,7 +54,7 @@ enum Shell {
 /// Arguments of `keyhole completion`.
 #[derive(Debug, Args)]
 pub(crate) struct CompletionArgs {
-    /// Shell to complete for
+    /// Shell to print the script for
     shell: Shell,
 }
 

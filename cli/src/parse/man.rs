@@ -15,7 +15,7 @@ pub(crate) const EXAMPLES: &str = "Examples:\n  \
 /// Arguments of `keyhole man`.
 #[derive(Debug, Args)]
 pub(crate) struct ManArgs {
-    /// Folder to write them to
+    /// Directory for the manual pages
     #[arg(value_name = "DIR")]
     dir: PathBuf,
 }

@@ -20,8 +20,9 @@ pub(crate) struct OptionsFile {
 impl OptionsFile {
     pub(crate) fn read(path: &Path) -> Result<Self, Failure> {
         let name = path.display().to_string();
-        let text = std::fs::read_to_string(path)
-            .map_err(|error| Failure::new(format!("cannot read the options in {name}: {error}")))?;
+        let text = std::fs::read_to_string(path).map_err(|error| {
+            Failure::new(format!("cannot read the options file {name}: {error}"))
+        })?;
         Self::parse(name, &text)
     }
 
