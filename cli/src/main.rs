@@ -19,7 +19,7 @@ use crate::options::config::{self, LayeredCommand, OptionsFile};
 use crate::options::unit_file::UnitFile;
 use crate::parse::args::{Cli, Command};
 use crate::parse::usage::ParseOutcome;
-use crate::parse::{complete, usage};
+use crate::parse::{complete, overview, usage};
 
 mod commands;
 mod options;
@@ -132,7 +132,7 @@ fn parse(argv: &[OsString]) -> Result<Cli, ParseFailure> {
         return Ok(cli);
     }
     let mut layered = layered(argv).map_err(ParseFailure::Config)?;
-    layered.command = global::hide_in_subcommands(layered.command);
+    layered.command = overview::group_commands(global::hide_in_subcommands(layered.command));
     parse_with(layered, argv)
 }
 

@@ -3,6 +3,7 @@
 pub(crate) mod args;
 pub(crate) mod complete;
 pub(crate) mod man;
+pub(crate) mod overview;
 #[cfg(test)]
 mod reference;
 pub(crate) mod usage;
