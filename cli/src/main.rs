@@ -46,7 +46,7 @@ fn main() -> ExitCode {
             warn_about_environment(&argv, &mut console);
             match dispatch(cli, &mut console) {
                 Ok(()) => return ExitCode::SUCCESS,
-                Err(failure) => failure,
+                Err(failure) => usage::explain_ambiguity(failure, &argv),
             }
         }
         Err(failure) => {

@@ -3,13 +3,17 @@
 //! The code depends on the layout of these errors. First comes the mistake, then each tip on a line
 //! of its own, and then the usage.
 
+mod ambiguity;
 mod docker;
 mod hints;
+mod invocation;
 
 use std::ffi::OsString;
 
 use clap::error::{ContextKind, ContextValue, ErrorKind};
 use keyhole_terminal::failure::Failure;
+
+use self::invocation::Invocation;
 
 /// What clap returned in place of a command to run.
 pub(crate) enum ParseOutcome {
@@ -46,6 +50,14 @@ pub(crate) fn failure(mut error: clap::Error, source: Option<&str>, argv: &[OsSt
         Some(source) => Failure::usage(format!("{source}: {message}")),
         None => Failure::usage(message),
     }
+}
+
+/// Adds hints to the failure of a command whose arguments clap has accepted, but may have misread.
+pub(crate) fn explain_ambiguity(failure: Failure, argv: &[OsString]) -> Failure {
+    if failure.cause().is_empty() {
+        return failure;
+    }
+    failure.with_details(ambiguity::hints(&Invocation::new(argv)))
 }
 
 /// Removes a word from the error that may be the value of a secret. Somebody may have typed the
