@@ -1,4 +1,4 @@
-//! Condenses clap's multi-line errors into one line.
+//! Condenses clap's multi-line errors into one line, and adds hints that lead to the right command.
 //!
 //! The code depends on the layout of these errors. First comes the mistake, then each tip on a line
 //! of its own, and then the usage.
@@ -7,6 +7,7 @@ mod ambiguity;
 mod docker;
 mod hints;
 mod invocation;
+mod tables;
 
 use std::ffi::OsString;
 
@@ -14,6 +15,9 @@ use clap::error::{ContextKind, ContextValue, ErrorKind};
 use keyhole_terminal::failure::Failure;
 
 use self::invocation::Invocation;
+
+/// A hint that would make the error longer than this goes below it.
+const MAX_LINE_BYTES: usize = 150;
 
 /// What clap returned in place of a command to run.
 pub(crate) enum ParseOutcome {
@@ -33,23 +37,41 @@ pub(crate) fn classify(error: &clap::Error) -> ParseOutcome {
     }
 }
 
-/// One line with the error, the tips, and the help to read. `source` is the variable or file line
+/// The error, its hints, and the help to read. `source` is the variable or file line
 /// that has the wrong value, or `None` if the value is from the command line.
 pub(crate) fn failure(mut error: clap::Error, source: Option<&str>, argv: &[OsString]) -> Failure {
-    let command_path =
-        command_path(&error.render().to_string()).unwrap_or_else(|| "keyhole".to_owned());
-    if !matches!(classify(&error), ParseOutcome::UsageError) {
-        return Failure::usage(format!(
-            "'{command_path}' needs a command; see '{command_path} --help'"
-        ));
+    let typed = Invocation::new(argv);
+    let see_help = format!("see '{} --help'", typed.path);
+    // Clap reports `MissingSubcommand` instead of showing the help if a global option is set.
+    if error.kind() == ErrorKind::MissingSubcommand
+        || !matches!(classify(&error), ParseOutcome::UsageError)
+    {
+        return Failure::usage(format!("'{}' needs a command; {see_help}", typed.path))
+            .with_details(hints::list_subcommands(&typed));
     }
-    let hint = hints::improve(&mut error, &command_path, argv);
-    let hidden = hide_values(&mut error).map(str::to_owned);
-    let message = single_line(&error.render().to_string(), hint.or(hidden));
-    match source {
-        Some(source) => Failure::usage(format!("{source}: {message}")),
-        None => Failure::usage(message),
+
+    let hint = hints::improve(&mut error, &typed, argv);
+    // A misread word shifts the other arguments, so a hint about those would mislead.
+    let mut details = ambiguity::hints(&typed);
+    if details.is_empty()
+        && let Some(hint) = hint
+    {
+        details.extend(hint.lines().map(str::to_owned));
     }
+    let hidden = hide_values(&mut error);
+    let mut message = single_line(&error.render().to_string());
+    if let Some(source) = source {
+        message = format!("{source}: {message}");
+    }
+    if let Some(reason) = hidden {
+        message = format!("{message}: {reason}");
+    } else if let [hint] = details.as_slice() {
+        let line = format!("{message}: {hint}; {see_help}");
+        if line.len() <= MAX_LINE_BYTES {
+            return Failure::usage(line);
+        }
+    }
+    Failure::usage(format!("{message}; {see_help}")).with_details(details)
 }
 
 /// Adds hints to the failure of a command whose arguments clap has accepted, but may have misread.
@@ -87,13 +109,13 @@ fn looks_like_command(word: &str) -> bool {
     word.chars().all(|c| c.is_ascii_alphabetic() || c == '-')
 }
 
-/// Whether the word is written like an option: `-x`, or `--` and lowercase letters.
+/// Whether the word is written like an option: `-`, `-x`, or `--` and lowercase letters.
 fn looks_like_option(word: &str) -> bool {
     let is_name = |name: &str| name.chars().all(|c| c.is_ascii_lowercase() || c == '-');
-    word.strip_prefix("--").is_some_and(is_name) || (word.starts_with('-') && word.len() == 2)
+    word.strip_prefix("--").is_some_and(is_name) || (word.starts_with('-') && word.len() <= 2)
 }
 
-fn single_line(text: &str, hint: Option<String>) -> String {
+fn single_line(text: &str) -> String {
     let end = text.find("\nUsage:").unwrap_or(text.len());
     let mut message = String::new();
     for part in text[..end].lines().map(str::trim).filter(|part| !part.is_empty()) {
@@ -107,13 +129,7 @@ fn single_line(text: &str, hint: Option<String>) -> String {
         }
         message.push_str(&truncate(part));
     }
-    if let Some(hint) = hint {
-        message = format!("{message}: {hint}");
-    }
-    match command_path(text) {
-        Some(command_path) => format!("{message}; see '{command_path} --help'"),
-        None => format!("{message}; see --help"),
-    }
+    message
 }
 
 /// Shortens a long text, because clap repeats everything that was typed.
@@ -123,16 +139,6 @@ fn truncate(part: &str) -> String {
         Some((end, _)) => format!("{}...", &part[..end]),
         None => part.to_owned(),
     }
-}
-
-/// The command that clap names in the line with the usage, for example `keyhole secret ls`.
-fn command_path(text: &str) -> Option<String> {
-    let usage = text.rsplit_once("Usage: ")?.1.lines().next()?;
-    let args: Vec<_> = usage
-        .split_whitespace()
-        .take_while(|word| word.starts_with(|c: char| c.is_ascii_lowercase()))
-        .collect();
-    (!args.is_empty()).then(|| args.join(" "))
 }
 
 #[cfg(test)]
@@ -147,7 +153,7 @@ mod tests {
         let error = Cli::command().try_get_matches_from(&argv).unwrap_err();
         let failure = failure(error, None, &argv);
         assert_eq!(failure.exit_code(), 2, "{args:?}");
-        failure.to_string()
+        failure.json(2)["error"].as_str().unwrap().to_owned()
     }
 
     #[test]
@@ -171,9 +177,9 @@ mod tests {
                  create --help'",
             ),
             (
-                &["cluster", "join-token", "wroker"],
-                "invalid value 'wroker' for '<ROLE>' [possible values: worker, manager]; a similar value exists: \
-                 'worker'; see --help",
+                &["node", "update", "n", "--availability", "pasue"],
+                "invalid value 'pasue' for '--availability <AVAILABILITY>' [possible values: active, pause, \
+                 drain]; a similar value exists: 'pause'; see 'keyhole node update --help'",
             ),
         ] {
             assert_eq!(error_for(args), line);
@@ -274,11 +280,34 @@ mod tests {
 
     #[test]
     fn a_noun_alone_needs_a_verb() {
-        assert_eq!(
-            error_for(&["secret"]),
-            "'keyhole secret' needs a command; see 'keyhole secret --help'"
-        );
-        assert_eq!(error_for(&[]), "'keyhole' needs a command; see 'keyhole --help'");
+        for args in [&["secret"][..], &["secret", "-c", "prod"]] {
+            let line = error_for(args);
+            let first = "'keyhole secret' needs a command; see 'keyhole secret --help'";
+            assert!(line.starts_with(first) && line.contains("'keyhole secret ls'"), "{line}");
+        }
+        assert!(error_for(&[]).starts_with("'keyhole' needs a command; see 'keyhole --help'"));
+    }
+
+    #[test]
+    fn each_kind_of_mistake_leads_to_the_right_command() {
+        for (typed, wanted) in [
+            ("kv put db password=hunter2", "'keyhole secret create NAME FILE'"),
+            ("service delete web", "try 'keyhole service rm'"),
+            ("-c prod get nodes", "try 'keyhole node ls'"),
+            ("operator unseal hunter2", "try 'keyhole cluster unlock'"),
+            ("rotate db hunter2", "try 'keyhole secret rotate'"),
+            ("apply -f x", "'keyhole service apply': "),
+            ("node list -o json", "'keyhole node ls --format json'"),
+            ("secret create db --value=hunter2", "standard input"),
+            ("secret update db hunter2", "'keyhole secret rotate NAME FILE'"),
+            ("service update --wait read web", "--wait=read"),
+            ("run web -- ls", "'keyhole run --service SERVICE -- COMMAND'"),
+            ("operator create ann", "keyhole operator create ann --role"),
+            ("operator create ann --role viewer", "--role auditor"),
+        ] {
+            let line = error_for(&Vec::from_iter(typed.split(' ')));
+            assert!(line.contains(wanted) && !line.contains("hunter2"), "{typed}: {line}");
+        }
     }
 
     #[test]

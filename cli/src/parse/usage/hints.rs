@@ -7,131 +7,184 @@
 use std::ffi::OsString;
 
 use clap::error::{ContextKind, ContextValue, ErrorKind};
-use clap::{Arg, Command, CommandFactory};
+use clap::{Arg, Command};
 
-use super::docker;
-use crate::parse::args::Cli;
+use super::invocation::Invocation;
+use super::{docker, tables};
 
-/// Commands of other tools. Each entry has a `keyhole` command, the words that somebody may type
-/// after it, and a hint.
-const COMMANDS: [(&str, &[&str], &str); 5] = [
-    (
-        "keyhole",
-        &["swarm"],
-        "'keyhole cluster init' creates a cluster, 'keyhole cluster join' adds a machine to it, 'keyhole cluster status' \
-         shows it",
-    ),
-    ("keyhole cluster", &["create"], "'keyhole cluster init' creates a cluster"),
-    (
-        "keyhole cluster",
-        &["leave"],
-        "'keyhole node rm' removes a node from the cluster, 'keyhole manager rm' a manager",
-    ),
-    (
-        "keyhole secret",
-        &["get", "show", "read", "cat", "view", "print"],
-        "no command prints a value; a task of a service that has the secret reads it as a file, as with 'keyhole run \
-         --service SERVICE -- cat /run/secrets/NAME'",
-    ),
-    (
-        "keyhole node",
-        &["promote", "demote"],
-        "managers are not nodes here; use 'keyhole manager promote' or 'keyhole manager demote'",
-    ),
-];
+const NO_CONTAINERS: &str = "Keyhole starts no containers itself; use";
 
-/// Options that a command has under another name. Each entry has the command, the typed option, and
-/// the right option.
-const OPTIONS: [(&str, &str, &str); 6] = [
-    ("keyhole service update", "--secret", "--secret-add"),
-    ("keyhole service update", "--constraint", "--constraint-add"),
-    ("keyhole service update", "--label", "--label-add"),
-    ("keyhole secret update", "--label", "--label-add"),
-    ("keyhole node update", "--label", "--label-add"),
-    ("keyhole run", "--user", "--uid"),
-];
-
-/// Commands of Docker that are about containers. Each entry has a `keyhole` command, and the words that
-/// somebody may type after it. Words such as `start` are missing, because they can be about managers.
-const DOCKER_COMMANDS: [(&str, &[&str]); 2] = [
-    (
-        "keyhole",
-        &[
-            "stack",
-            "compose",
-            "build",
-            "container",
-            "exec",
-            "image",
-            "images",
-            "pull",
-            "push",
-            "volume",
-        ],
-    ),
-    ("keyhole service", &["logs", "scale"]),
-];
-
-const NO_CONTAINERS: &str = "keyhole itself starts no containers; use";
-
-/// Replaces clap's suggestions with better ones. Returns a hint if there is one for this error.
+/// Replaces clap's suggestions with better ones. Returns a hint, which may have several lines, if
+/// there is one for this error.
 pub(super) fn improve(
     error: &mut clap::Error,
-    command_path: &str,
+    typed: &Invocation,
     argv: &[OsString],
 ) -> Option<String> {
-    // Remove the tip "To pass '--env' as a value, use '-- --env'". This tip helps nobody.
+    // The tip "To pass '--env' as a value, use '-- --env'" is never what was meant.
     error.remove(ContextKind::Suggested);
-    if let Some(word) = text(error, ContextKind::InvalidSubcommand) {
-        suggest(error, ContextKind::SuggestedSubcommand, &word, commands(command_path));
-        let hint = command_hint(command_path, &word)?;
-        error.remove(ContextKind::SuggestedSubcommand);
-        return Some(hint);
-    }
-    let word = text(error, ContextKind::InvalidArg)?;
+    error.remove(ContextKind::SuggestedSubcommand);
+    error.remove(ContextKind::SuggestedArg);
     match error.kind() {
-        ErrorKind::UnknownArgument => {
-            suggest(error, ContextKind::SuggestedArg, &word, options(command_path));
-            let other = OPTIONS.iter().find(|(at, typed, _)| *at == command_path && *typed == word);
-            if let Some((.., other)) = other {
-                let other = ContextValue::String((*other).to_owned());
-                error.insert(ContextKind::SuggestedArg, other);
+        ErrorKind::InvalidSubcommand => {
+            let word = text(error, ContextKind::InvalidSubcommand)?;
+            let hint = command_hint(typed, &word);
+            if hint.is_none() {
+                let names = visible(&typed.command).map(|sub| sub.get_name().to_owned());
+                suggest(error, ContextKind::SuggestedSubcommand, &word, names.collect());
             }
-            // Only `create` has an image after the name of the service.
-            let about_containers = docker::is_about_containers(&word)
-                || (command_path == "keyhole service create" && !word.starts_with('-'));
-            let has_suggestion = error.get(ContextKind::SuggestedArg).is_some();
-            if about_containers && !has_suggestion {
-                docker_service_hint(command_path, argv)
-            } else {
-                None
-            }
+            hint
         }
+        ErrorKind::UnknownArgument => {
+            let word = text(error, ContextKind::InvalidArg)?;
+            if word.starts_with('-') && word != "-" {
+                return option_hint(error, typed, &word, argv);
+            }
+            let hint = positional_hint(typed)?;
+            // Only `create` has an image after the name of the service.
+            if typed.path == "keyhole service create" {
+                return Some(format!("{hint}\n{}", docker_service_hint(&typed.path, argv)?));
+            }
+            Some(hint.to_owned())
+        }
+        ErrorKind::InvalidValue => {
+            tables::find(tables::VALUES, &typed.path, &text(error, ContextKind::InvalidValue)?)
+        }
+        ErrorKind::MissingRequiredArgument => missing_argument_hint(error, typed),
         // Somebody may type `--name web nginx:latest`, as with Docker. Clap then takes the image
         // `nginx:latest` for the name of the service.
         // If an option is typed twice, it conflicts with itself.
-        ErrorKind::ArgumentConflict if text(error, ContextKind::PriorArg) != Some(word) => {
-            docker_service_hint(command_path, argv)
+        ErrorKind::ArgumentConflict
+            if text(error, ContextKind::PriorArg) != text(error, ContextKind::InvalidArg) =>
+        {
+            docker_service_hint(&typed.path, argv)
         }
         _ => None,
     }
 }
 
-/// The hint for an unknown subcommand `name` below the command `command_path`.
-fn command_hint(command_path: &str, name: &str) -> Option<String> {
-    for (parent, names, hint) in COMMANDS {
-        if parent == command_path && names.contains(&name) {
-            return Some(hint.to_owned());
+/// The hint for the unknown subcommand `word`.
+fn command_hint(typed: &Invocation, word: &str) -> Option<String> {
+    let path = typed.path.as_str();
+    let next = typed.positionals.get(1).map(String::as_str);
+    let hint = next
+        .and_then(|next| tables::find(tables::COMMANDS, path, &format!("{word} {next}")))
+        .or_else(|| tables::find(tables::COMMANDS, path, word));
+    if hint.is_some() {
+        return hint;
+    }
+    if tables::DOCKER_COMMANDS
+        .iter()
+        .any(|(parent, names)| *parent == path && names.contains(&word))
+    {
+        let noun = path.strip_prefix("keyhole")?;
+        return Some(format!("{NO_CONTAINERS} 'keyhole docker{noun} {word}'"));
+    }
+
+    let mut found = search(&typed.root, "keyhole", word);
+    // Prefer the noun that was typed. With kubectl, it follows the verb, as in `get secrets`.
+    let prefix = match next {
+        Some(noun) if path == "keyhole" => format!("keyhole {} ", noun.trim_end_matches('s')),
+        _ => format!("{path} "),
+    };
+    if found.iter().any(|(path, _)| path.starts_with(&prefix)) {
+        found.retain(|(path, _)| path.starts_with(&prefix));
+    }
+    match found.as_slice() {
+        [] => None,
+        [(path, _)] => Some(format!("try '{path}'")),
+        _ => {
+            let lines: Vec<_> = found.iter().map(|(path, sub)| describe(path, sub)).collect();
+            Some(format!("try one of these:\n{}", lines.join("\n")))
         }
     }
-    if DOCKER_COMMANDS
-        .iter()
-        .any(|(parent, names)| *parent == command_path && names.contains(&name))
-    {
-        let noun = command_path.strip_prefix("keyhole").unwrap_or_default();
-        return Some(format!("{NO_CONTAINERS} 'keyhole docker{noun} {name}'"));
+}
+
+/// All commands below `parent` whose name is `word` or a synonym of it, with their paths.
+fn search<'a>(parent: &'a Command, path: &str, word: &str) -> Vec<(String, &'a Command)> {
+    let mut found = Vec::new();
+    for sub in visible(parent) {
+        let name = sub.get_name();
+        let path = format!("{path} {name}");
+        found.extend(search(sub, &path, word));
+        if name == word
+            || tables::SYNONYMS.iter().any(|(verb, others)| *verb == name && others.contains(&word))
+        {
+            found.push((path, sub));
+        }
+    }
+    found
+}
+
+/// A line for each subcommand of the typed command.
+pub(super) fn list_subcommands(typed: &Invocation) -> Vec<String> {
+    visible(&typed.command)
+        .map(|sub| describe(&format!("{} {}", typed.path, sub.get_name()), sub))
+        .collect()
+}
+
+fn describe(path: &str, command: &Command) -> String {
+    format!("'{path}': {}", command.get_about().unwrap_or_default())
+}
+
+fn visible(parent: &Command) -> impl Iterator<Item = &Command> {
+    parent.get_subcommands().filter(|sub| !sub.is_hide_set())
+}
+
+/// The hint for the unknown option `word`. A similar option is suggested in `error` instead.
+fn option_hint(
+    error: &mut clap::Error,
+    typed: &Invocation,
+    word: &str,
+    argv: &[OsString],
+) -> Option<String> {
+    if let Some(hint) = tables::find(tables::OPTIONS, &typed.path, word) {
+        return Some(hint);
+    }
+    if matches!(word, "-o" | "--json") && typed.find_option("--format").is_some() {
+        return Some(format!("for JSON, use '{} --format json'", typed.path));
+    }
+    let longs = typed.known_arguments().filter_map(Arg::get_long);
+    let mut longs: Vec<String> = longs.map(|long| format!("--{long}")).collect();
+    longs.sort_unstable();
+    // Where `create` has `--label`, `update` has `--label-add`.
+    let adding = format!("{word}-add");
+    if longs.contains(&adding) {
+        error.insert(ContextKind::SuggestedArg, ContextValue::String(adding));
+        return None;
+    }
+    suggest(error, ContextKind::SuggestedArg, word, longs);
+    if docker::is_about_containers(word) && error.get(ContextKind::SuggestedArg).is_none() {
+        return docker_service_hint(&typed.path, argv);
     }
     None
+}
+
+fn positional_hint(typed: &Invocation) -> Option<&'static str> {
+    tables::POSITIONALS.iter().find(|(path, _)| *path == typed.path).map(|(_, hint)| *hint)
+}
+
+/// Shows how to pass the missing arguments, usually with an example from the command's help.
+fn missing_argument_hint(error: &clap::Error, typed: &Invocation) -> Option<String> {
+    let ContextValue::Strings(missing) = error.get(ContextKind::InvalidArg)? else { return None };
+    let options: Vec<&str> = missing
+        .iter()
+        .filter_map(|usage| usage.split([' ', '[']).next())
+        .filter(|name| name.starts_with("--"))
+        .collect();
+    // In `run web -- ls`, clap takes `web` for the command to run.
+    if !typed.positionals.is_empty()
+        && let Some(hint) = positional_hint(typed)
+        && options.iter().any(|&option| hint.contains(option))
+    {
+        return Some(hint.to_owned());
+    }
+    let help = typed.command.get_after_help()?.to_string().replace("\\\n", "");
+    let example = help.lines().take_while(|line| !line.is_empty()).find(|line| {
+        line.contains(&typed.path) && options.iter().all(|&option| line.contains(option))
+    })?;
+    let words: Vec<_> = example.split_whitespace().take_while(|word| *word != "#").collect();
+    Some(format!("for example:\n  {}", words.join(" ")))
 }
 
 fn docker_service_hint(command_path: &str, argv: &[OsString]) -> Option<String> {
@@ -148,31 +201,6 @@ fn text(error: &clap::Error, kind: ContextKind) -> Option<String> {
         ContextValue::String(text) => Some(text.clone()),
         _ => None,
     }
-}
-
-/// The clap command for the words in `command_path`, such as `keyhole secret ls`.
-fn command(command_path: &str) -> Command {
-    let mut command = Cli::command();
-    for word in command_path.split(' ').skip(1) {
-        match command.find_subcommand(word) {
-            Some(found) => command = found.clone(),
-            None => break,
-        }
-    }
-    command
-}
-
-fn commands(command_path: &str) -> Vec<String> {
-    let command = command(command_path);
-    let visible = command.get_subcommands().filter(|sub| !sub.is_hide_set());
-    visible.map(|sub| sub.get_name().to_owned()).collect()
-}
-
-fn options(command_path: &str) -> Vec<String> {
-    let subcommand = command(command_path);
-    let root = Cli::command();
-    let args = subcommand.get_arguments().chain(root.get_arguments());
-    args.filter_map(Arg::get_long).map(|long| format!("--{long}")).collect()
 }
 
 /// Replaces clap's suggestions with the known names that are similar to `typed`.
