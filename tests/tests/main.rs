@@ -53,6 +53,7 @@ mod maximums;
 mod meaning;
 mod membership;
 mod metrics;
+mod mistakes;
 mod model;
 mod node_audit;
 mod offline;
