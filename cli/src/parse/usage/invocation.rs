@@ -49,6 +49,8 @@ impl Invocation {
             {
                 typed.path = format!("{} {}", typed.path, sub.get_name());
                 typed.command = sub;
+            } else if word == "help" && typed.command.has_subcommands() {
+                // `keyhole help secret rm` is about the same command as `keyhole secret rm`.
             } else {
                 is_path_complete = true;
                 typed.positionals.push(word);
