@@ -40,7 +40,7 @@ pub(crate) enum ClusterCommand {
     #[command(after_help = "Examples:\n  \
         keyhole cluster join 10.0.0.1:7070                # asks for the token\n  \
         keyhole cluster join --manager 10.0.0.1:7070\n  \
-        keyhole cluster join-token -q worker | ssh root@node-2 keyhole cluster join 10.0.0.1:7070")]
+        keyhole cluster join-token -q node | ssh root@node-2 keyhole cluster join 10.0.0.1:7070")]
     Join(ClusterJoinArgs),
     /// Show the state and the settings of the cluster
     #[command(after_help = keyhole_terminal::help::object("Examples:\n  \
@@ -51,10 +51,10 @@ pub(crate) enum ClusterCommand {
     Status(ClusterStatusArgs),
     /// Print the token with which machines join
     #[command(after_help = "Examples:\n  \
-        keyhole cluster join-token worker                 # a command for the new machine\n  \
-        (umask 077; keyhole cluster join-token -q worker > token)  # the token alone\n  \
-        keyhole cluster join-token --expiry 1h manager    # one that ends\n  \
-        keyhole cluster join-token --rotate worker        # a new token; the old one stops working")]
+        keyhole cluster join-token node                   # prints the command for the new machine\n  \
+        (umask 077; keyhole cluster join-token -q node > token)     # only the token\n  \
+        keyhole cluster join-token --expiry 1h manager    # a token that expires\n  \
+        keyhole cluster join-token --rotate node          # a new token; the old one stops working")]
     JoinToken(ClusterJoinTokenArgs),
     /// Create a new key for values, and encrypt all of them again
     #[command(after_help = "Examples:\n  \
@@ -121,9 +121,9 @@ pub(crate) enum ClusterCommand {
 /// The kind of machine that joins with a token.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, ValueEnum)]
 enum Role {
-    // A node
-    Worker,
-    // A manager
+    // Docker and earlier releases call this role `worker`.
+    #[value(alias = "worker")]
+    Node,
     Manager,
 }
 
@@ -139,7 +139,7 @@ pub(crate) struct ClusterJoinTokenArgs {
     /// Print a token that ends after this time: 1h
     #[arg(long, value_name = "TIME", value_parser = humantime::parse_duration)]
     expiry: Option<std::time::Duration>,
-    /// Role of the new machine; a worker is a node
+    /// Role of the new machine; 'worker' is an alias for 'node'
     role: Role,
 }
 
@@ -196,7 +196,7 @@ impl ClusterCommand {
 impl ClusterJoinTokenArgs {
     async fn run(self, global: &GlobalOptions, console: &mut Console) -> Result<(), Failure> {
         let role = match self.role {
-            Role::Worker => v1::TokenRole::Worker,
+            Role::Node => v1::TokenRole::Worker,
             Role::Manager => v1::TokenRole::Manager,
         };
         if self.expiry.is_some_and(|time| time.is_zero()) {
@@ -227,7 +227,7 @@ impl ClusterJoinTokenArgs {
     ) -> Result<(), Failure> {
         let v1::JoinTokenReply { token, address, .. } = reply;
         let (kind, command) = match self.role {
-            Role::Worker => {
+            Role::Node => {
                 ("node", "keyhole node run --data-dir /var/lib/keyhole/node --mount /run/secrets")
             }
             Role::Manager => (

@@ -124,7 +124,8 @@ impl ClusterInitArgs {
             "The cluster runs, with a manager and a node on this machine.\n\n\
              To add a machine, install Keyhole there, and run this command as root:\n\n    \
              keyhole cluster join {address}\n\n\
-             It asks for a token, which 'keyhole cluster join-token -q worker' prints here.\n{}",
+             It asks for a token, which 'keyhole cluster join-token -q node' prints here.\n\
+             {}",
             key_file_notice(&config)
         ))
     }
@@ -248,7 +249,7 @@ impl ClusterJoinArgs {
         } else {
             requirements::check().map_err(Failure::new)?;
             check_no_node()?;
-            let token = read_token(console, "worker")?;
+            let token = read_token(console, "node")?;
             join_node(&settings, &self.address, &token).await?;
             ("keyhole node run".to_owned(), None)
         };

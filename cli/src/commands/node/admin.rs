@@ -396,8 +396,8 @@ impl NodeRmArgs {
             console.note(&format!("If it was in other hands, this lists what to rotate: keyhole audit exposed --node {}", removed.id));
             if force && !removed.is_in_kubernetes {
                 console.warn(
-                    "the join token still works, so this machine can join again; if you have not done so yet, replace \
-                     the token: keyhole cluster join-token --rotate worker",
+                    "this machine can rejoin with the join token, unless you have replaced it: \
+                     keyhole cluster join-token --rotate node",
                 );
             }
             console.line(&removed_name(removed, name))
