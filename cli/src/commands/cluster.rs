@@ -34,7 +34,7 @@ pub(crate) enum ClusterCommand {
     #[command(after_help = "Examples:\n  \
         keyhole cluster init\n  \
         keyhole cluster init --advertise 10.0.0.1:7070     # if the machine has several addresses\n  \
-        keyhole cluster init --unlock-with tpm             # no key file beside the store")]
+        keyhole cluster init --unlock-with tpm             # auto-unlock, with no key file on disk")]
     Init(ClusterInitArgs),
     /// Add this machine to a cluster
     #[command(after_help = "Examples:\n  \
@@ -46,40 +46,42 @@ pub(crate) enum ClusterCommand {
     #[command(after_help = keyhole_terminal::help::object("Examples:\n  \
         keyhole cluster status\n  \
         keyhole cluster status --wait     # after 'manager run ... &'\n  \
-        keyhole cluster status --check || echo 'look after the cluster'     # in a cron job\n  \
+        keyhole cluster status --check || echo 'the cluster needs attention'     # in a cron job\n  \
         keyhole cluster status --format '{{.Secrets}} {{.ValueBytes}}'", status::datum))]
     Status(ClusterStatusArgs),
-    /// Print the token with which machines join
+    /// Print or replace the token for joining the cluster
     #[command(after_help = "Examples:\n  \
         keyhole cluster join-token node                   # prints the command for the new machine\n  \
         (umask 077; keyhole cluster join-token -q node > token)     # only the token\n  \
         keyhole cluster join-token --expiry 1h manager    # a token that expires\n  \
         keyhole cluster join-token --rotate node          # a new token; the old one stops working")]
     JoinToken(ClusterJoinTokenArgs),
-    /// Create a new key for values, and encrypt all of them again
+    /// Replace the value key and re-encrypt all secret values
     #[command(after_help = "Examples:\n  \
         keyhole cluster rotate-keys\n  \
         keyhole cluster rotate-keys --wait     # until the old key is gone\n\n\
-        Join tokens change too. The cluster does this itself when a manager is removed or demoted.")]
+        The join tokens change too. The cluster does this automatically when a manager is removed \
+        or demoted.")]
     RotateKeys(ClusterRotateKeysArgs),
     /// Print or replace the root CA
     #[command(after_help = "Examples:\n  \
         keyhole cluster ca                     # the certificate\n  \
-        keyhole cluster ca --rotate --wait     # until all managers, nodes and operators have new ones\n  \
+        keyhole cluster ca --rotate --wait     # until all certificates are renewed\n  \
         keyhole cluster ca --rotate --ca-cert ca.pem --ca-key ca.key     # a root CA of your own\n\n\
-        Tasks notice nothing. Join tokens change, because they name the CA. The cluster does this itself when \
-        a manager is removed or demoted.")]
+        Running tasks are not affected. The join tokens change, because they identify the CA. The \
+        cluster does this automatically when a manager is removed or demoted.")]
     Ca(ClusterCaArgs),
-    /// Rewrite every manager's store under new keys
+    /// Replace the database keys and re-encrypt each manager's database
     #[command(after_help = "Examples:\n  \
         keyhole cluster rotate-store-keys --wait\n\n\
-        With autolock, the unlock key changes too. A manager that is off does its part when it is back.")]
+        With autolock, the unlock key changes too. An unreachable manager re-encrypts its \
+        database when it reconnects.")]
     RotateStoreKeys(ClusterRotateStoreKeysArgs),
     /// Make deleted secrets unreadable in old copies of managers' disks
     #[command(after_help = "Examples:\n  \
         keyhole secret rm db_password && keyhole cluster shred --wait\n\n\
-        This replaces the keys of values and stores, and drops older logs. Backups stay readable, and so do \
-        copies of a disk that include its key file.")]
+        This replaces the value key and the database keys, and deletes older Raft logs. Backups \
+        stay readable, and so do copies of a disk that include its key file.")]
     Shred(ClusterShredArgs),
     /// Unlock a manager that was started with autolock
     #[command(after_help = "Examples:\n  \
@@ -90,7 +92,7 @@ pub(crate) enum ClusterCommand {
     #[command(after_help = "Examples:\n  \
         keyhole cluster unlock-key\n  \
         keyhole cluster unlock-key -q | pass insert -e keyhole\n  \
-        keyhole cluster unlock-key --rotate    # a new key; every manager rewrites its store")]
+        keyhole cluster unlock-key --rotate    # a new key; each manager re-encrypts its database")]
     UnlockKey(ClusterUnlockKeyArgs),
     /// Change settings of the cluster
     #[command(after_help = "Examples:\n  \
@@ -103,9 +105,9 @@ pub(crate) enum ClusterCommand {
     #[command(after_help = "Examples:\n  \
         keyhole cluster backup --passphrase-file ./phrase /backup/keyhole.age\n  \
         keyhole cluster backup --recipient \"$(cat backup.pub)\" - | ssh store 'cat > keyhole.age'\n\n\
-        Without either option, the command asks for a passphrase. The backup is an age file, so 'age -d' \
-        opens it too.\n\
-        Whoever can open it has every secret.")]
+        Without either option, the command asks for a passphrase. The backup is an age file, so \
+        'age -d' opens it too.\n\
+        Anyone who can decrypt it can read every secret.")]
     Backup(ClusterBackupArgs),
     /// Create a cluster with one manager from a backup
     #[command(after_help = "Examples:\n  \
@@ -113,8 +115,9 @@ pub(crate) enum ClusterCommand {
         keyhole cluster restore --from keyhole.age --data-dir ./m --identity-file ./key.txt \\\n    \
         --kek-file /etc/keyhole/kek\n  \
         keyhole cluster restore --check --from /backup/keyhole.age     # writes nothing\n\n\
-        Then start it with 'keyhole manager run --data-dir DIR' at the address of a previous manager, so that \
-        nodes find it. Join tokens, the CA and the keys are new.")]
+        Then start the manager with 'keyhole manager run --data-dir DIR' at the address of a \
+        previous manager, so that the nodes find it. A restore replaces the join tokens, the root \
+        CA and the keys.")]
     Restore(ClusterRestoreArgs),
 }
 
@@ -136,7 +139,7 @@ pub(crate) struct ClusterJoinTokenArgs {
     /// Replace the token; the old one stops working
     #[arg(long)]
     rotate: bool,
-    /// Print a token that ends after this time: 1h
+    /// Print a token that expires after this time, such as 1h
     #[arg(long, value_name = "TIME", value_parser = humantime::parse_duration)]
     expiry: Option<std::time::Duration>,
     /// Role of the new machine; 'worker' is an alias for 'node'
@@ -160,7 +163,7 @@ pub(crate) struct ClusterCaArgs {
     /// Wait until the previous CA is no longer trusted
     #[arg(long, requires = "rotate")]
     wait: bool,
-    /// Certificate of your own root CA, in place of a new one (PEM)
+    /// Use this root CA certificate (PEM) instead of generating one
     #[arg(long, value_name = "FILE", requires = "rotate", requires = "ca_key")]
     ca_cert: Option<PathBuf>,
     /// Private key of --ca-cert (PEM, PKCS #8, mode 0600), or - for standard input
@@ -201,7 +204,7 @@ impl ClusterJoinTokenArgs {
         };
         if self.expiry.is_some_and(|time| time.is_zero()) {
             return Err(Failure::usage(
-                "a token with --expiry 0 would be of no use; give a time such as 1h",
+                "--expiry must be greater than 0; use a duration such as 1h",
             ));
         }
         let seconds = self.expiry.map_or(0, |time| time.as_secs().max(1));
@@ -210,7 +213,7 @@ impl ClusterJoinTokenArgs {
         let reply = manager.api.join_token(request).await?.into_inner();
         if seconds != 0 && reply.expires_at == 0 {
             return Err(Failure::new(
-                "this manager is older than 0.3, and has no tokens that expire; upgrade it first",
+                "this manager is older than 0.3 and does not support --expiry; upgrade it first",
             ));
         }
         if self.quiet {
@@ -261,7 +264,7 @@ impl ClusterRotateKeysArgs {
         while self.wait && cluster.under_old_keys > 0 {
             console.progress(&format!("{} values to encrypt again", cluster.under_old_keys));
             cluster =
-                lock::poll_status(&mut manager, &format!("key epoch {epoch} is made")).await?;
+                lock::poll_status(&mut manager, &format!("key epoch {epoch} was created")).await?;
         }
         console.line(&format!("key epoch {epoch}"))
     }
@@ -296,8 +299,8 @@ impl ClusterCaArgs {
             let name = context.name.clone();
             operator::renew_context(global, context).await.map_err(|failure| {
                 Failure::new(format!(
-                    "root CA {number} is made; the certificate of context {name} was not renewed ({failure}): run \
-                     'keyhole operator renew'"
+                    "root CA {number} was created, but the certificate of context {name} was not \
+                     renewed ({failure}): run 'keyhole operator renew'"
                 ))
             })?;
             manager = ManagerClient::connect(global).await?;
@@ -306,9 +309,10 @@ impl ClusterCaArgs {
         while self.wait && cluster.ca_number == number && cluster.former_cas_until > 0 {
             let left = cluster.former_certificates;
             console.progress(&format!(
-                "{left} managers, nodes and operators have no new certificate yet"
+                "waiting for {left} managers, nodes and operators to renew their certificates"
             ));
-            cluster = lock::poll_status(&mut manager, &format!("root CA {number} is made")).await?;
+            cluster =
+                lock::poll_status(&mut manager, &format!("root CA {number} was created")).await?;
         }
         console.line(&format!("root CA {number}"))
     }

@@ -45,7 +45,7 @@ pub(crate) struct ClusterBackupArgs {
     /// Encrypt to this age recipient (age1...); can be repeated
     #[arg(short, long, value_name = "AGE1...", conflicts_with = "passphrase_file")]
     recipient: Vec<String>,
-    /// Encrypt to the passphrase in this file, or - for standard input
+    /// Encrypt with the passphrase in this file, or - for standard input
     #[arg(long, value_name = "FILE")]
     passphrase_file: Option<PathBuf>,
     /// Replace an existing file
@@ -65,7 +65,7 @@ pub(crate) struct ClusterRestoreArgs {
     /// Backup to restore
     #[arg(long, value_name = "FILE")]
     from: PathBuf,
-    /// Folder for the manager's store; must be empty or missing
+    /// Data directory of the restored manager; must be empty or missing
     #[arg(long, value_name = "DIR", required_unless_present = "check")]
     data_dir: Option<PathBuf>,
     /// Only check the backup, and compare it with the cluster
@@ -77,10 +77,10 @@ pub(crate) struct ClusterRestoreArgs {
     /// File with age identities (AGE-SECRET-KEY-1...) of a recipient
     #[arg(long, value_name = "FILE", group = "unlock")]
     identity_file: Option<PathBuf>,
-    /// File with the key that encrypts the store's keys, mode 0600 [default: in the data folder]
+    /// Key file that protects the database key, mode 0600 [default: in the data directory]
     #[arg(long, value_name = "FILE")]
     kek_file: Option<PathBuf>,
-    /// Keep no key file, and let this program unlock the manager: tpm, tang, or your own
+    /// Use this auto-unlock program instead of a key file: tpm, tang, or your own
     #[arg(long, value_name = "NAME", conflicts_with = "kek_file")]
     unlock_with: Option<UnlockProgram>,
 }
@@ -95,13 +95,13 @@ impl ClusterBackupArgs {
         let to_stdout = self.file.as_os_str() == "-";
         if self.keep.is_some() && (to_stdout || !self.file.is_dir()) {
             return Err(Failure::usage(format!(
-                "--keep needs a directory, and {} is none",
+                "--keep needs a directory, but {} is not a directory",
                 self.file.display()
             )));
         }
         if to_stdout && io::stdout().is_terminal() {
             return Err(Failure::usage(
-                "a backup is not written to a terminal; give a file, or a pipe",
+                "cannot write a backup to a terminal; specify a file, or redirect the output",
             ));
         }
 
@@ -209,7 +209,7 @@ async fn confirm_stored(
     let request = v1::BackupRequest { stored: header.at, ..Default::default() };
     if let Err(status) = manager.api.backup(request).await {
         console.warn(&format!(
-            "the backup is complete, but 'keyhole cluster status' does not show it: {}",
+            "the backup is complete, but it could not be recorded for 'keyhole cluster status': {}",
             Failure::from(status)
         ));
     }
@@ -304,7 +304,7 @@ impl Drop for AtomicFile {
 
 fn file_failure(destination: &Path, error: &io::Error) -> Failure {
     let hint = match error.kind() {
-        io::ErrorKind::AlreadyExists => "; give another name, or --overwrite",
+        io::ErrorKind::AlreadyExists => "; choose another name, or use --overwrite",
         _ => "",
     };
     Failure::new(format!("cannot write {}: {error}{hint}", destination.display()))
@@ -383,10 +383,11 @@ fn print_restored(
     }
     if has_lost_autolock {
         console.warn(&format!(
-                "the cluster had autolock, but now the key file {} opens its database. Restore again with \
-                 --unlock-with, or run 'keyhole cluster update --autolock=true' when the manager runs",
-                keys.config.kek().display()
-            ));
+            "autolock is now off, so the key file {} decrypts the database. To turn it back \
+                 on, restore again with --unlock-with, or start the manager and run 'keyhole \
+                 cluster update --autolock=true'",
+            keys.config.kek().display()
+        ));
     }
     console.hint(&format!("Start it with: {start} --listen HOST:PORT"));
     Ok(())
@@ -410,10 +411,13 @@ async fn check(
         backup.nodes
     ))?;
     match changes_since(&backup, global).await {
-        Ok(newer) if newer.is_empty() => console.line("no secret of the cluster is newer"),
+        Ok(newer) if newer.is_empty() => {
+            console.line("no secret in the cluster is newer than the backup")
+        }
         Ok(newer) => newer.iter().try_for_each(|line| console.line(line)),
         Err(failure) => {
-            console.warn(&format!("not compared with the running cluster: {failure}"));
+            console
+                .warn(&format!("the backup was not compared with the running cluster: {failure}"));
             Ok(())
         }
     }
@@ -428,7 +432,7 @@ async fn changes_since(
     let mut manager = ManagerClient::connect(global).await?;
     let cluster = manager.api.cluster_status(v1::ClusterStatusRequest {}).await?.into_inner().id;
     if cluster != backup.cluster.as_str() {
-        return Err(Failure::new(format!("the manager is of another cluster ({cluster})")));
+        return Err(Failure::new(format!("the manager belongs to another cluster ({cluster})")));
     }
     let mut secrets = manager.api.list_secrets(v1::ListRequest {}).await?.into_inner().secrets;
     secrets.sort_by(|a, b| natural::compare(&a.name, &b.name));
@@ -440,7 +444,7 @@ fn describe_change(backup: &app::RestoreSummary, secret: &v1::SecretInfo) -> Opt
     match secret.id.parse().ok().and_then(|id| backup.secrets.get(&id)) {
         None => Some(format!("{}: not in the backup", secret.name)),
         Some(last) if last.get() < newest => {
-            Some(format!("{}: version {newest}, in the backup version {last}", secret.name))
+            Some(format!("{}: version {newest}, but the backup has version {last}", secret.name))
         }
         Some(_) => None,
     }
@@ -456,7 +460,8 @@ fn read_passphrase_line(console: &mut Console, source: &Path) -> Result<SecretBy
     let line = only_line(text.as_slice()).map_err(|reason| to_failure(&reason))?;
     if line.trim() != line {
         console.warn(&format!(
-            "the passphrase in {} begins or ends with white space, which is a part of it and has to be typed, too",
+            "the passphrase in {} begins or ends with white space, which is part of the \
+             passphrase; include it when you restore",
             source.display()
         ));
     }

@@ -26,7 +26,7 @@ pub(super) fn prune(
 ) -> Result<(), Failure> {
     let to_failure = |error: io::Error| {
         Failure::new(format!(
-            "the backup is complete, but old ones in {} cannot be removed: {error}",
+            "the backup is complete, but old backups in {} cannot be removed: {error}",
             directory.display()
         ))
     };

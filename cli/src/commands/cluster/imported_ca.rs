@@ -48,7 +48,7 @@ fn read_certificate(source: &Path) -> Result<Vec<u8>, Failure> {
     match blocks.as_slice() {
         [block] if block.tag() == "CERTIFICATE" => Ok(block.contents().to_vec()),
         blocks => Err(Failure::new(format!(
-            "{} has {} PEM blocks ('-----BEGIN'); give a file that has only the CA's certificate",
+            "{} has {} PEM blocks ('-----BEGIN'); it must contain only the CA certificate",
             source.display(),
             blocks.len()
         ))),
@@ -64,7 +64,8 @@ fn read_key(source: &Path) -> Result<SecretBytes, Failure> {
     let mode = file.metadata().map_err(|error| read_failure(source, &error))?.mode() & 0o7777;
     if mode & 0o077 != 0 {
         return Err(Failure::new(format!(
-            "{} has a CA's key, but with mode {mode:04o} other users can read it; run 'chmod 600' on the file",
+            "{} contains the CA's private key, but with mode {mode:04o} other users can read it; \
+             run 'chmod 600' on the file",
             source.display()
         )));
     }
@@ -80,7 +81,7 @@ fn read(source: &Path, from: BorrowedFd<'_>) -> Result<SecretBytes, Failure> {
         ReadError::Io(error) => read_failure(source, &error),
         ReadError::Empty => read_failure(source, &"it is empty"),
         ReadError::TooLarge { limit, .. } => {
-            read_failure(source, &format!("it has over {limit} bytes"))
+            read_failure(source, &format!("it is larger than {limit} bytes"))
         }
         error => read_failure(source, &error),
     })

@@ -39,7 +39,7 @@ pub(crate) struct ClusterUnlockKeyArgs {
     /// Print the key only
     #[arg(short, long)]
     quiet: bool,
-    /// Replace the key; every manager rewrites its store
+    /// Replace the key; each manager re-encrypts its database
     #[arg(long)]
     rotate: bool,
 }
@@ -47,7 +47,7 @@ pub(crate) struct ClusterUnlockKeyArgs {
 /// Arguments of `keyhole cluster rotate-store-keys`.
 #[derive(Debug, Args)]
 pub(crate) struct ClusterRotateStoreKeysArgs {
-    /// Wait until every manager's store has new keys
+    /// Wait until every manager has re-encrypted its database
     #[arg(long)]
     wait: bool,
 }
@@ -55,7 +55,7 @@ pub(crate) struct ClusterRotateStoreKeysArgs {
 /// Arguments of `keyhole cluster shred`.
 #[derive(Debug, Args)]
 pub(crate) struct ClusterShredArgs {
-    /// Wait until every manager's disk is done
+    /// Wait until shredding has finished on every manager
     #[arg(long)]
     wait: bool,
 }
@@ -76,7 +76,7 @@ impl ClusterUnlockArgs {
         let recipient = manager.seal_recipient().await?;
         let key = recipient.seal(SealPurpose::Unlock, "unlock key", &key)?;
         manager.api.unlock(v1::UnlockRequest { key: Some(key) }).await?;
-        console.while_waiting("the manager to serve", wait_until_serving(global)).await
+        console.while_waiting("the manager to become ready", wait_until_serving(global)).await
     }
 }
 
@@ -89,7 +89,7 @@ async fn wait_until_serving(global: &GlobalOptions) -> Result<(), Failure> {
         }
         if Instant::now() >= deadline {
             return Err(Failure::new(
-                "the manager accepted the key, but does not serve yet; see its log",
+                "the manager accepted the key, but is not ready yet; check its log",
             ));
         }
         tokio::time::sleep(PROGRESS_INTERVAL).await;
@@ -151,7 +151,9 @@ pub(super) fn show_first_key(
     key: &str,
 ) -> Result<(), Failure> {
     console.print(&Zeroizing::new(format!(
-        "Keep this unlock key away from the managers. You need it if {program} ever fails:\n\n    {key}\n\n"
+        "Keep this unlock key away from the managers. You need it if auto-unlock with {program} \
+         fails:\n\n    \
+         {key}\n\n"
     )))
 }
 
@@ -179,8 +181,8 @@ pub(super) async fn lock_new_cluster(
 }
 
 /// Warning after a command that also changes the unlock key, but does not show the new key.
-const UNSEEN_KEY_WARNING: &str = "the unlock key changes too; stores keep their old keys until you have seen the new unlock key \
-                      with 'keyhole cluster unlock-key'";
+const UNSEEN_KEY_WARNING: &str = "the unlock key changes too; the databases keep their old keys \
+    until you view the new unlock key with 'keyhole cluster unlock-key'";
 
 /// Shows a new unlock key, but only if standard output is a terminal. Other output may be stored in
 /// a log. In that case, the operator has to ask for the key with `unlock-key`.
@@ -198,9 +200,12 @@ async fn show_key_if_terminal(
 
 fn print_key_instructions(console: &mut Console, key: &Zeroizing<String>) -> Result<(), Failure> {
     let text = Zeroizing::new(format!(
-        "A manager that is started is locked. To unlock it, run 'keyhole cluster unlock' on its machine and give this key:\n\n    \
+        "Managers are locked after each start. To unlock a manager, run 'keyhole cluster unlock' \
+         on its\n\
+         machine and enter this key:\n\n    \
          {}\n\n\
-         Keep it where it is safe, and not on a manager: without it no manager can be started again.\n",
+         Keep the key in a safe place, not on a manager. Without it, you cannot unlock a \
+         manager.\n",
         key.as_str()
     ));
     console.print(&text)
@@ -220,8 +225,10 @@ impl ClusterUnlockKeyArgs {
         }
         if self.rotate {
             console.line(
-                "The unlock key was replaced. A manager that is off or locked now still opens with the previous key:\nkeep that \
-                 key until 'keyhole cluster status' names no manager that is behind.\n",
+                "The unlock key was replaced. Managers that are unreachable or locked still need \
+                 the previous key.\n\
+                 Keep it until 'keyhole cluster status' shows that all databases use the new \
+                 keys.\n",
             )?;
         }
         print_key_instructions(console, &key)?;
@@ -255,8 +262,9 @@ impl ClusterRotateStoreKeysArgs {
             if !self.wait || behind.is_empty() {
                 break;
             }
-            console.progress(&format!("stores to rewrite: {}", behind.join(", ")));
-            cluster = poll_status(&mut manager, "the rotation of store keys has begun").await?;
+            console.progress(&format!("databases to re-encrypt: {}", behind.join(", ")));
+            cluster =
+                poll_status(&mut manager, "the rotation of the database keys has started").await?;
         }
         console.line(&format!("store keys {number}"))
     }
@@ -277,7 +285,7 @@ impl ClusterShredArgs {
         loop {
             let Some(left) = shred_progress(&cluster) else { return console.line("shredded") };
             if !self.wait {
-                return console.line("shredding; 'keyhole cluster status' says how far it is");
+                return console.line("shredding; check the progress with 'keyhole cluster status'");
             }
             console.progress(&left);
             show_key_if_terminal(&mut manager, console, &cluster).await?;

@@ -45,10 +45,10 @@ pub(crate) struct ClusterInitArgs {
     /// Address that other machines use [default: this machine's, port 7070]
     #[arg(long, value_name = "HOST:PORT", value_parser = host_and_port)]
     advertise: Option<String>,
-    /// Keep no key file, and let this program unlock the manager: tpm, tang, or your own
+    /// Use this auto-unlock program instead of a key file: tpm, tang, or your own
     #[arg(long, value_name = "NAME")]
     unlock_with: Option<UnlockProgram>,
-    /// Keep the key file here, best in a directory of its own on another device [default: in the data folder]
+    /// Path of the key file, ideally in its own directory on another device [default: in the data directory]
     #[arg(long, value_name = "FILE", conflicts_with = "unlock_with")]
     kek_file: Option<PathBuf>,
 }
@@ -65,10 +65,10 @@ pub(crate) struct ClusterJoinArgs {
     /// Address that other machines use [default: this machine's, port 7070]
     #[arg(long, value_name = "HOST:PORT", value_parser = host_and_port, requires = "manager")]
     advertise: Option<String>,
-    /// With autolock, let this program unlock the manager: tpm, tang, or your own
+    /// Auto-unlock program to use if autolock is on: tpm, tang, or your own
     #[arg(long, value_name = "NAME", requires = "manager")]
     unlock_with: Option<UnlockProgram>,
-    /// Keep the key file here, best in a directory of its own on another device [default: in the data folder]
+    /// Path of the key file, ideally in its own directory on another device [default: in the data directory]
     #[arg(long, value_name = "FILE", requires = "manager")]
     kek_file: Option<PathBuf>,
 }
@@ -106,10 +106,12 @@ impl ClusterInitArgs {
 
         if !has_units {
             return console.print(&format!(
-                "The cluster is ready. There is no systemd with the units of Keyhole here, so start it with these two \
-                 commands:\n\n    \
+                "The cluster is ready.\n\
+                 Keyhole's systemd units were not found, so start the manager and the node \
+                 yourself:\n\n    \
                  {command}\n    \
-                 keyhole node run\n{}",
+                 keyhole node run\n\
+                 {}",
                 key_file_notice(&config)
             ));
         }
@@ -121,10 +123,11 @@ impl ClusterInitArgs {
 
         let address = address.unwrap_or_else(|| "ADDRESS:7070".to_owned());
         console.print(&format!(
-            "The cluster runs, with a manager and a node on this machine.\n\n\
+            "The cluster is running, with a manager and a node on this machine.\n\n\
              To add a machine, install Keyhole there, and run this command as root:\n\n    \
              keyhole cluster join {address}\n\n\
-             It asks for a token, which 'keyhole cluster join-token -q node' prints here.\n\
+             It asks for the join token. To print that, run 'keyhole cluster join-token -q node' \
+             here.\n\
              {}",
             key_file_notice(&config)
         ))
@@ -144,10 +147,10 @@ async fn create_cluster(
     let finished = async {
         join_own_node(settings, &config.socket, manager.address())
             .await
-            .map_err(|failure| format!("this machine's node did not join it: {failure}"))?;
+            .map_err(|failure| format!("this machine's node failed to join it: {failure}"))?;
         enable_autolock(global, console, config)
             .await
-            .map_err(|failure| format!("its store was not locked: {failure}"))
+            .map_err(|failure| format!("autolock could not be enabled: {failure}"))
     }
     .await;
     manager.shutdown().await.map_err(Failure::new)?;
@@ -175,7 +178,9 @@ fn key_file_notice(config: &ManagerConfig) -> String {
     match config.unlock_with {
         Some(_) => String::new(),
         None => format!(
-            "\nThe key file is {}: whoever copies it together with the data folder has all secrets.\n",
+            "\n\
+             The key file is {}.\n\
+             Anyone who copies it together with the data directory can read all secrets.\n",
             config.kek().display()
         ),
     }
@@ -256,8 +261,9 @@ impl ClusterJoinArgs {
 
         if !has_units {
             return console.print(&format!(
-                "This machine has joined the cluster. There is no systemd with the units of Keyhole here, so start it with \
-                 this command:\n\n    {command}\n"
+                "This machine has joined the cluster.\n\
+                 Keyhole's systemd units were not found, so start Keyhole yourself:\n\n    \
+                 {command}\n"
             ));
         }
         settings.save()?;
@@ -283,7 +289,7 @@ async fn first_unlock_key(
     }
     FirstUnlockKey::new(program).await.map_err(|error| {
         console.quote(&error.raw_errors());
-        Failure::new(format!("the unlock program does not work, so nothing was changed: {error}"))
+        Failure::new(format!("the auto-unlock program failed, so nothing was changed: {error}"))
     })
 }
 
@@ -334,7 +340,7 @@ fn check_root() -> Result<(), Failure> {
     if rustix::process::geteuid().is_root() {
         Ok(())
     } else {
-        Err(Failure::new("only root can do this; use sudo"))
+        Err(Failure::new("this command must run as root; use sudo"))
     }
 }
 
@@ -347,10 +353,12 @@ fn check_no_node() -> Result<(), Failure> {
 }
 
 fn already_member(unit: &str, dir: &str) -> Failure {
-    Failure::new(format!(
-        "this machine already belongs to a cluster, whose data is in {dir}: start it with 'systemctl enable --now \
-         {unit}', or move the folder away"
-    ))
+    Failure::new(format!("this machine already belongs to a cluster (data in {dir})")).with_details(
+        [
+            "To set up this machine again, move that directory away first.".to_owned(),
+            format!("To keep using that cluster, run: systemctl enable --now {unit}"),
+        ],
+    )
 }
 
 /// Joins this machine's node to the manager that runs in this process.
@@ -389,7 +397,7 @@ async fn join_node(
 fn read_token(console: &mut Console, role: &str) -> Result<JoinToken, Failure> {
     if std::io::stdin().is_terminal() {
         console.hint(&format!(
-            "A manager prints the token with 'keyhole cluster join-token -q {role}'."
+            "To get the token, run 'keyhole cluster join-token -q {role}' on a manager."
         ));
     }
     let input = prompt_secret(console, "join token", MAX_TOKEN_INPUT_BYTES)?;
@@ -399,7 +407,8 @@ fn read_token(console: &mut Console, role: &str) -> Result<JoinToken, Failure> {
 
 /// A pipe with the token, because the manager and the node read it from a file.
 fn token_pipe(token: &JoinToken) -> Result<PipeReader, Failure> {
-    let to_failure = |error| Failure::new(format!("cannot pass the token on: {error}"));
+    let to_failure =
+        |error| Failure::new(format!("cannot write the join token to a pipe: {error}"));
     let (reader, mut writer) = std::io::pipe().map_err(to_failure)?;
     writer.write_all(token.reveal().as_bytes()).map_err(to_failure)?;
     Ok(reader)

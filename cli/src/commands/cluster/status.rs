@@ -234,7 +234,7 @@ fn pretty(cluster: &v1::ClusterInfo, now: u64) -> String {
         ("Unconstrained", unconstrained(cluster).to_owned()),
         ("Key epoch", epoch(cluster, now)),
         ("Autolock", autolock(cluster).to_owned()),
-        ("Certificates", format!("live {}", humantime::format_duration(lifetime))),
+        ("Certificates", format!("valid for {}", humantime::format_duration(lifetime))),
         ("This manager's", time::expiry(cluster.certificate_expires_at, now)),
         ("CA", describe_ca(cluster, now)),
         ("Last backup", describe_last_backup(cluster)),
@@ -253,7 +253,8 @@ fn describe_last_backup(cluster: &v1::ClusterInfo) -> String {
         0 => "never".to_owned(),
         at if cluster.backup_of_former_ca => {
             format!(
-                "{}, before the root CA changed: nodes would not trust a cluster restored from it; make a new backup",
+                "{}, before the root CA changed: nodes would not trust a cluster restored from \
+                 it; create a new backup",
                 time::rfc3339(at)
             )
         }
@@ -282,15 +283,15 @@ fn pretty_manager(cluster: &v1::ClusterInfo, manager: &v1::ManagerInfo, now: u64
         trouble => format!("; {trouble}"),
     };
     let audit = audit_checkpoint(cluster, manager).map_or(String::new(), |(line, at)| {
-        format!(", audit noted to line {line} {}", time::ago(at, now).to_lowercase())
+        format!(", audit log checkpoint at line {line} {}", time::ago(at, now).to_lowercase())
     });
     let written = match manager.store_written_at {
         0 => String::new(),
-        at => format!(", store keys of {}", time::ago(at, now).to_lowercase()),
+        at => format!(", database key created {}", time::ago(at, now).to_lowercase()),
     };
     let store = match (manager.store_behind, manager.store_work.as_str()) {
         (false, "") => String::new(),
-        (true, "") => "; its store is not under the new keys yet".to_owned(),
+        (true, "") => "; its database does not use the new keys yet".to_owned(),
         (_, work) => format!("; {work}"),
     };
     format!(
@@ -304,7 +305,8 @@ fn autolock(cluster: &v1::ClusterInfo) -> &'static str {
         (false, _) => "off",
         (true, false) => "on",
         (true, true) => {
-            "on; stores keep their old keys until you have seen the new unlock key with 'keyhole cluster unlock-key'"
+            "on; the databases keep their old keys until you view the new unlock key with \
+             'keyhole cluster unlock-key'"
         }
     }
 }
@@ -322,7 +324,7 @@ fn epoch(cluster: &v1::ClusterInfo, now: u64) -> String {
 
 /// `None` if the manager is too old to report when the key was created.
 fn key_age(at: u64, now: u64) -> Option<String> {
-    (at != 0).then(|| format!("made {}", time::ago(at, now).to_lowercase()))
+    (at != 0).then(|| format!("created {}", time::ago(at, now).to_lowercase()))
 }
 
 #[cfg(test)]

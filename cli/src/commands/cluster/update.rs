@@ -29,22 +29,22 @@ pub(crate) struct ClusterUpdateArgs {
     /// Allow or deny services without constraints on every node
     #[arg(long, value_enum)]
     unconstrained: Option<Unconstrained>,
-    /// Limit for the size of all values together: 512MiB, 1GiB
+    /// Limit on the total size of all values: 512MiB, 1GiB
     #[arg(long, value_name = "BYTES", value_parser = size::parse)]
     quota: Option<u64>,
     /// Lifetime of certificates: 24h, 30m
     #[arg(long, value_name = "TIME", value_parser = humantime::parse_duration)]
     cert_expiry: Option<Duration>,
-    /// Stop trusting previous root CAs; unrenewed nodes must join again
+    /// Stop trusting previous root CAs; nodes with an old certificate must rejoin
     #[arg(long)]
     forget_former_ca: bool,
     /// Require an unlock key when a manager starts
     #[arg(long, value_name = "BOOL", num_args = 0..=1, default_missing_value = "true")]
     autolock: Option<bool>,
-    /// Use what is new in a release, after the upgrade of all managers; there is no way back
+    /// Enable a release's new features after upgrading all managers; cannot be undone
     #[arg(long, value_name = "N", value_parser = clap::value_parser!(u32).range(1..))]
     level: Option<u32>,
-    /// Do not ask first when running tasks or nodes lose something
+    /// Do not ask for confirmation if tasks would lose secrets or nodes would be locked out
     #[arg(short, long)]
     force: bool,
 }
@@ -89,7 +89,8 @@ impl ClusterUpdateArgs {
         // A manager before 0.2 ignores the request for a level.
         if self.level.is_some_and(|level| cluster.level < level) {
             return Err(Failure::new(
-                "this manager is older than 0.2 and knows no cluster levels; upgrade it first",
+                "this manager is older than 0.2 and does not support cluster levels; upgrade it \
+                 first",
             ));
         }
 
@@ -136,7 +137,7 @@ impl ClusterUpdateArgs {
 fn lockout_warning(members: u32) -> String {
     let have = if members == 1 { "member has" } else { "members have" };
     format!(
-        "{members} {have} no certificate of the current root CA: managers and nodes must join again, operators must \
-             be created again."
+        "{members} {have} no certificate from the current root CA and will be locked out. Such \
+         managers and nodes must rejoin, and such operators must be recreated."
     )
 }

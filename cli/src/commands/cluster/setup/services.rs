@@ -32,7 +32,7 @@ pub(super) fn enable(unit: &str) -> Result<(), Failure> {
     let log = run("journalctl", &["-u", unit, "-o", "cat", "-n", "50"]).unwrap_or_default();
     let error = log.lines().rev().find_map(|line| line.strip_prefix("keyhole: "));
     let reason = error.map_or_else(|| failure.to_string(), str::to_owned);
-    Err(Failure::new(format!("{unit} does not start: {reason}")))
+    Err(Failure::new(format!("{unit} failed to start: {reason}")))
 }
 
 fn systemctl(args: &[&str]) -> Result<String, Failure> {
@@ -74,7 +74,7 @@ pub(super) async fn wait_for_node(console: &mut Console, socket: &Path) -> Resul
         let mut node = connection::node(socket).await?;
         let status = node.node_status(v1::NodeStatusRequest {}).await?.into_inner();
         if status.manager.is_empty() {
-            Err(Failure::new(format!("it has no manager yet {}", status.trouble)))
+            Err(Failure::new(format!("it is not connected to a manager yet {}", status.trouble)))
         } else {
             Ok(())
         }
@@ -86,5 +86,5 @@ pub(super) async fn wait_for_node(console: &mut Console, socket: &Path) -> Resul
 }
 
 fn with_journal_hint(unit: &str, failure: &Failure) -> Failure {
-    Failure::new(format!("{failure}; 'journalctl -u {unit}' says more"))
+    Failure::new(format!("{failure}; for details, run 'journalctl -u {unit}'"))
 }

@@ -100,7 +100,7 @@ impl UnitVariables {
             |reason: &str| Failure::new(format!("--kek-file {}: {reason}", file.display()));
         let absolute = std::path::absolute(file).map_err(|error| invalid(&error.to_string()))?;
         if absolute.is_dir() {
-            return Err(invalid("this is a directory; name a file in it"));
+            return Err(invalid("this is a directory; specify a file in it"));
         }
         // Creating it could hide that its device is not mounted.
         if absolute.parent().is_some_and(|dir| !dir.is_dir() && dir != config.data_dir) {
