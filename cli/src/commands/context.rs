@@ -44,7 +44,7 @@ static COLUMNS: Columns = Columns {
 /// The commands below `keyhole context`.
 #[derive(Debug, Subcommand)]
 pub(crate) enum ContextCommand {
-    /// Add a cluster from the file of 'operator create'
+    /// Create a context from an operator's credentials file
     #[command(after_help = "Examples:\n  \
         keyhole context create prod --from ann.toml\n  \
         keyhole context create prod --from ann.toml --managers 10.0.0.1:7070,10.0.0.2:7070 \\\n    \
@@ -61,17 +61,17 @@ pub(crate) enum ContextCommand {
     /// Print the name of the current context
     #[command(after_help = "Examples:\n  keyhole context show")]
     Show,
-    /// Make a context the current one
+    /// Set the current context
     #[command(after_help = "Examples:\n  \
         keyhole context use prod\n  \
         keyhole context use default          # the socket on this machine\n  \
         keyhole --context prod secret ls     # for one command\n\n\
-        --host and KEYHOLE_HOST replace the current context.")]
+        --host and KEYHOLE_HOST override the current context.")]
     Use(ContextUseArgs),
-    /// Show everything about contexts except their keys
+    /// Show details of contexts, without their private keys
     #[command(after_help = INSPECT_HELP)]
     Inspect(ContextInspectArgs),
-    /// Remove contexts from this machine; the operators stay
+    /// Remove contexts from this machine; their operators remain in the cluster
     #[command(
         visible_alias = "remove",
         after_help = "Examples:\n  \
@@ -97,7 +97,7 @@ pub(crate) struct ContextCreateArgs {
         value_parser = host_and_port
     )]
     managers: Vec<String>,
-    /// Description for people
+    /// Description of the context
     #[arg(long, value_name = "TEXT", default_value = "", hide_default_value = true)]
     description: String,
 }

@@ -46,14 +46,16 @@ pub(crate) enum ManagerCommand {
         keyhole manager ls --wait 3     # after a join or a restart", &admin::COLUMNS)
     )]
     Ls(admin::ManagerLsArgs),
-    /// Let managers vote again
+    /// Promote non-voting managers to voters
     #[command(after_help = "Examples:\n  keyhole manager promote manager-3")]
     Promote(ManagerSelection),
-    /// Take the vote from managers; they still follow the leader
-    #[command(after_help = "Examples:\n  keyhole manager demote manager-3\n\n\
-        All managers then rewrite their stores under new keys, as with 'keyhole cluster rotate-store-keys'.")]
+    /// Demote managers to non-voters, which still replicate the data
+    #[command(after_help = "Examples:\n  \
+        keyhole manager demote manager-3\n\n\
+        All managers then re-encrypt their databases with new keys, as with 'keyhole cluster \
+        rotate-store-keys'.")]
     Demote(ManagerSelection),
-    /// Remove managers from the cluster; each stops when it hears of it
+    /// Remove managers from the cluster; each stops once it is notified
     #[command(visible_alias = "remove", after_help = "Examples:\n  keyhole manager rm manager-3")]
     Rm(ManagerSelection),
     /// Transfer leadership to another manager
@@ -67,7 +69,7 @@ pub(crate) enum ManagerCommand {
 #[derive(Debug, Args)]
 #[command(group = clap::ArgGroup::new("membership").args(["join", "force_new_cluster"]).multiple(true))]
 pub(crate) struct ManagerRunArgs {
-    /// Folder for the store; created if missing
+    /// Data directory; created if missing
     #[arg(long, value_name = "DIR", default_value = "/var/lib/keyhole/manager")]
     pub(crate) data_dir: PathBuf,
     /// Address for nodes, managers and remote operators
@@ -79,19 +81,19 @@ pub(crate) struct ManagerRunArgs {
     /// Socket for operators on this machine
     #[arg(long, value_name = "PATH", default_value = "/run/keyhole/manager.sock")]
     pub(crate) socket: PathBuf,
-    /// Create a cluster if the data folder is empty
+    /// Create a cluster if the data directory is empty
     #[arg(long, conflicts_with = "join")]
     pub(crate) init: bool,
-    /// Join the cluster of this manager if the data folder is empty
+    /// Join the cluster of this manager if the data directory is empty
     #[arg(long, value_name = "HOST:PORT", requires = "token_file", value_parser = host_and_port)]
     pub(crate) join: Option<String>,
     /// File with the join token; needed once
     #[arg(long, value_name = "FILE", requires = "join")]
     pub(crate) token_file: Option<PathBuf>,
-    /// Run in Kubernetes, where the names of the chart's objects begin with NAME
+    /// Run in Kubernetes; NAME is the name prefix of the Helm chart's objects
     #[arg(long, value_name = "NAME", requires = "membership")]
     kubernetes: Option<String>,
-    /// Folder with the token and the CA for the API of Kubernetes
+    /// Directory with the token and the CA for the Kubernetes API
     #[arg(
         long,
         value_name = "DIR",
@@ -99,16 +101,16 @@ pub(crate) struct ManagerRunArgs {
         default_value = "/var/run/secrets/kubernetes.io/serviceaccount"
     )]
     kubernetes_account: PathBuf,
-    /// Never create or join a cluster, whatever the settings say
+    /// Never create or join a cluster, regardless of other settings
     #[arg(long, conflicts_with_all = ["init", "join", "token_file"])]
     pub(crate) existing: bool,
-    /// Continue alone, only if most other managers are lost for good
+    /// Continue as the only manager; use only if the quorum is permanently lost
     #[arg(long, conflicts_with_all = ["init", "join"])]
     pub(crate) force_new_cluster: bool,
-    /// File with the key that encrypts the store's keys, mode 0600 [default: in the data folder]
+    /// Key file that protects the database key, mode 0600 [default: in the data directory]
     #[arg(long, value_name = "FILE")]
     pub(crate) kek_file: Option<PathBuf>,
-    /// With autolock, let this program unlock the manager: tpm, tang, or your own
+    /// Auto-unlock program to use if autolock is on: tpm, tang, or your own
     #[arg(long, value_name = "NAME")]
     unlock_with: Option<UnlockProgram>,
     /// Lifetime of certificates with --init, at least 10s
@@ -178,9 +180,7 @@ impl ManagerRunArgs {
 
     pub(crate) fn config(self) -> Result<ManagerConfig, Failure> {
         if self.cert_expiry.is_some_and(|time| time < Duration::from_secs(10)) {
-            return Err(Failure::usage(
-                "--cert-expiry is below 10s, the shortest life of a certificate",
-            ));
+            return Err(Failure::usage("--cert-expiry must be at least 10s"));
         }
         let defaults = ManagerConfig::new(self.data_dir);
         Ok(ManagerConfig {

@@ -48,10 +48,10 @@ pub(crate) enum NodeCommand {
         keyhole node status --wait     # after 'node run ... &'\n  \
         keyhole node status --format '{{.Manager}} {{.Trouble}}'", datum))]
     Status(NodeStatusArgs),
-    /// Continue this machine's node with the program that is now installed
+    /// Reload this machine's node with the installed keyhole binary
     #[command(after_help = "Examples:\n  \
         install target/release/keyhole /usr/local/bin/ && keyhole node reload\n\n\
-        Readers notice nothing. This prints the version that runs then.")]
+        Running tasks are not affected. The command prints the version that the node now runs.")]
     Reload,
     /// List the nodes of the cluster
     #[command(
@@ -61,7 +61,7 @@ pub(crate) enum NodeCommand {
         keyhole node ls -f label=zone=eu -f status=down --format '{{.Hostname}} {{.Address}}'", &admin::COLUMNS)
     )]
     Ls(ListOptions),
-    /// Show everything about nodes
+    /// Show details of nodes
     #[command(after_help = keyhole_terminal::help::object("Examples:\n  \
         keyhole node inspect --pretty alpha\n  \
         keyhole node inspect --format '{{json .Spec.Labels}}' alpha", admin::datum))]
@@ -71,10 +71,11 @@ pub(crate) enum NodeCommand {
         keyhole node update --label-add zone=eu alpha\n  \
         keyhole node update --availability pause alpha")]
     Update(admin::NodeUpdateArgs),
-    /// Give a node that has joined again its old labels, and remove its old entry
-    #[command(after_help = "Examples:\n  keyhole node replace 6nypk45s3v3u 3tt5igle4uf3\n\n\
-        Anybody with the join token can choose a host name. So compare the new id with what 'keyhole node status' \
-        prints on the machine.")]
+    /// Copy a node's labels to its replacement, and remove the old node
+    #[command(after_help = "Examples:\n  \
+        keyhole node replace 6nypk45s3v3u 3tt5igle4uf3\n\n\
+        Anyone with the join token can claim any host name, so first compare the new id with what \
+        'keyhole node status' prints on the machine.")]
     Replace(admin::NodeReplaceArgs),
     /// List the tasks of nodes
     #[command(after_help = keyhole_terminal::help::list("Examples:\n  \
@@ -94,7 +95,7 @@ pub(crate) enum NodeCommand {
 /// Arguments of `keyhole node run`.
 #[derive(Debug, Args)]
 pub(crate) struct NodeRunArgs {
-    /// Folder for the node's identity; created if missing
+    /// Data directory with the node's identity; created if missing
     #[arg(long, value_name = "DIR", default_value = "/var/lib/keyhole/node")]
     pub(crate) data_dir: PathBuf,
     /// Where tasks find their secrets
@@ -103,7 +104,7 @@ pub(crate) struct NodeRunArgs {
     /// Socket for 'run' and 'task' on this machine
     #[arg(long, value_name = "PATH", default_value = "/run/keyhole/node.sock")]
     pub(crate) control_socket: PathBuf,
-    /// Manager to join; later, one more manager to try
+    /// Manager to join; after joining, an additional manager to try
     #[arg(long, value_name = "HOST:PORT", value_parser = host::host_and_port)]
     pub(crate) join: Option<String>,
     /// File with the join token; needed once
@@ -112,16 +113,16 @@ pub(crate) struct NodeRunArgs {
     /// Host name to join with [default: the machine's]
     #[arg(long, value_name = "NAME")]
     pub(crate) hostname: Option<String>,
-    /// Parent of the cgroups that 'run' makes, in the v2 hierarchy [default: keyhole]
+    /// Parent of the cgroups that 'run' creates, in the v2 hierarchy [default: keyhole]
     #[arg(long, value_name = "DIR")]
     pub(crate) cgroup_parent: Option<PathBuf>,
     /// Allow a --cgroup-parent that a user other than root can move processes into
     #[arg(long)]
     pub(crate) allow_delegated_parent: bool,
-    /// How long after a task's end another task of its service can start without a manager
+    /// How long after a task exits its service can still start tasks while the node is offline
     #[arg(long, value_name = "TIME", value_parser = humantime::parse_duration, default_value = "1h")]
     offline_grace: Duration,
-    /// All tasks run in the same container as this node
+    /// Assume that all tasks run in the same container as this node
     #[arg(long)]
     own_namespaces: bool,
     /// How to identify the reading process: the fastest way, or /proc
@@ -130,7 +131,7 @@ pub(crate) struct NodeRunArgs {
     /// Socket for Docker and Podman volumes; 'none' for no socket
     #[arg(long, value_name = "PATH", default_value = "/run/docker/plugins/keyhole.sock")]
     pub(crate) volume_plugin: PathBuf,
-    /// Serve pods, and join with the cluster's ConfigMap in this folder
+    /// Serve pods, and join using the cluster's ConfigMap mounted at this directory
     #[arg(long, value_name = "DIR", requires = "token_file")]
     kubernetes: Option<PathBuf>,
     /// Socket at which the kubelet finds this node
@@ -140,7 +141,7 @@ pub(crate) struct NodeRunArgs {
         default_value = "/var/lib/kubelet/plugins_registry/keyhole.sock"
     )]
     csi_socket: PathBuf,
-    /// Only check whether this program can continue the running node, which has started it
+    /// Only check whether this binary can take over from the running node
     #[arg(id = "trial", long = "trial", hide = true)]
     dry_run: bool,
     #[command(flatten)]
@@ -161,7 +162,7 @@ pub(crate) enum IdentityOption {
 /// Arguments of the internal command `keyhole node worker`.
 #[derive(Debug, Args)]
 pub(crate) struct NodeWorkerArgs {
-    /// The inherited descriptor that says what else was handed over
+    /// Inherited file descriptor with the worker's configuration
     #[arg(long, value_name = "FD")]
     pub(crate) config_fd: RawFd,
     #[command(flatten)]
@@ -246,7 +247,7 @@ fn run_worker(worker: NodeWorkerArgs) -> ! {
 
 fn run_mounter() -> Result<(), Failure> {
     keyhole_node_fs::serve::mounter::process::run()
-        .map_err(|error| Failure::new(format!("the mounter ends: {error}")))
+        .map_err(|error| Failure::new(format!("the mounter failed: {error}")))
 }
 
 impl NodeRunArgs {
@@ -304,11 +305,11 @@ async fn reload(global: &GlobalOptions, console: &mut Console) -> Result<(), Fai
         if status.worker_starts > before {
             Ok(status.version)
         } else {
-            Err(Failure::new("the old one still runs; the node's log says why"))
+            Err(Failure::new("the old binary is still running; check the node's log"))
         }
     };
     let wait = WaitTimeout::new(RELOAD_TIMEOUT);
-    let goal = "the node to continue with the new program";
+    let goal = "the node to switch to the new binary";
     let version = wait.retry(console, goal, reloaded).await?;
     console.print(&format!("{version}\n"))
 }
@@ -364,7 +365,7 @@ fn pretty(status: &v1::NodeStatusReply, now: u64) -> String {
         ("", "") => "none yet".to_owned(),
         ("", trouble) if status.tasks == 0 => format!("none ({trouble})"),
         ("", trouble) if !has_secrets(status) => {
-            format!("none; tasks get their secrets when one answers ({trouble})")
+            format!("none; tasks get their secrets when a manager is reachable ({trouble})")
         }
         ("", trouble) => format!("none; tasks keep their secrets ({trouble})"),
         (manager, _) => manager.to_owned(),
@@ -406,7 +407,10 @@ mod tests {
             let trouble = "refused".to_owned();
             pretty(&v1::NodeStatusReply { tasks: 1, trouble, revision, ..Default::default() }, 0)
         };
-        assert!(shown(0).contains("none; tasks get their secrets when one answers (refused)"));
+        assert!(
+            shown(0)
+                .contains("none; tasks get their secrets when a manager is reachable (refused)")
+        );
         assert!(shown(1).contains("none; tasks keep their secrets (refused)"));
     }
 }

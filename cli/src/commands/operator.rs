@@ -66,12 +66,12 @@ pub(crate) enum OperatorCommand {
         keyhole operator ls -f role=admin --format '{{.Name}} {{.Expires}}'", &COLUMNS)
     )]
     Ls(ListOptions),
-    /// Show everything about operators
+    /// Show details of operators
     #[command(after_help = keyhole_terminal::help::object("Examples:\n  \
         keyhole operator inspect ann\n  \
         keyhole operator inspect --format '{{.ExpiresAt}}' ann", datum))]
     Inspect(OperatorInspectArgs),
-    /// Remove operators; their connections end at once
+    /// Remove operators and close their connections immediately
     #[command(
         visible_alias = "remove",
         after_help = "Examples:\n  \
@@ -112,13 +112,13 @@ impl Role {
 pub(crate) struct OperatorCreateArgs {
     /// Name of the operator
     name: String,
-    /// Role: everything, change secrets and services, read only, replace credentials at their source, or make backups
+    /// Role: admin has full access, writer changes secrets and services, auditor is read-only, rotator rotates credentials at their source, backup creates backups
     #[arg(long, value_enum)]
     role: Role,
-    /// Allow only secrets with such names: web-*, db_?
+    /// Allow only secrets whose names match this pattern: web-*, db_?
     #[arg(long, value_name = "PATTERN")]
     secrets: Vec<String>,
-    /// Allow only services with such names: web-*, db_?
+    /// Allow only services whose names match this pattern: web-*, db_?
     #[arg(long, value_name = "PATTERN")]
     services: Vec<String>,
     /// For the role backup: allow only backups for this age recipient; can be repeated
@@ -190,7 +190,8 @@ impl OperatorCreateArgs {
         let is_piped = out.as_os_str() == "-";
         if is_piped && std::io::IsTerminal::is_terminal(&std::io::stdout()) {
             return Err(Failure::usage(
-                "--out - would show the operator's key at a terminal: send the output to a file",
+                "--out - would print the operator's private key to the terminal; redirect the \
+                 output to a file",
             ));
         }
         let file = if is_piped { None } else { Some(NewCredentialsFile::create(&out)?) };
@@ -214,7 +215,8 @@ impl OperatorCreateArgs {
         })?;
         file.keep();
         console.hint(&format!(
-            "{} has the operator's key. The operator imports it with 'keyhole context create NAME --from {}'.",
+            "{} contains the operator's private key. The operator imports it with 'keyhole \
+             context create NAME --from {}'.",
             out.display(),
             out.display()
         ));
@@ -237,7 +239,10 @@ async fn create_for_pods(
 async fn renew(global: &GlobalOptions, console: &mut Console) -> Result<(), Failure> {
     value::protect_process()?;
     let context = ContextStore::selected_context(global)?.ok_or_else(|| {
-        Failure::usage("only a context has a certificate to renew; name one with --context")
+        Failure::usage(
+            "no context is selected, so there is no certificate to renew; select one \
+            with --context",
+        )
     })?;
     let (context, expires_at) = renew_context(global, context).await?;
     let expiry = time::expiry(expires_at, console.now());
@@ -358,7 +363,7 @@ fn pretty(operator: &v1::OperatorInfo, now: u64) -> String {
         ("Secrets", patterns(&operator.secrets)),
         ("Services", patterns(&operator.services)),
         ("Created at", time::rfc3339(operator.created_at)),
-        ("Certificates", format!("live {}", humantime::format_duration(lifetime))),
+        ("Certificates", format!("valid for {}", humantime::format_duration(lifetime))),
         match &operator.pods {
             Some(pods) => ("Pods", pods.clone()),
             None => ("Newest", time::expiry(operator.expires_at, now)),
@@ -372,7 +377,8 @@ impl OperatorRmArgs {
         let remove = async |console: &mut Console, name: &str| {
             let removed = manager.api.remove_operator(object_request(name)).await?.into_inner();
             console.note(&format!(
-                "This lists the values that they may know: keyhole audit exposed --operator {}",
+                "To list the values that this operator may know: keyhole audit exposed --operator \
+                 {}",
                 removed.id
             ));
             console.line(&removed_name(removed, name))

@@ -35,7 +35,7 @@ pub(super) static COLUMNS: Columns = Columns {
 pub(crate) struct ManagerLsArgs {
     #[command(flatten)]
     options: ListOptions,
-    /// Wait until this many managers vote and are in reach
+    /// Wait until N voting managers are reachable
     #[arg(long, value_name = "N")]
     wait: Option<usize>,
     #[command(flatten)]
@@ -53,7 +53,7 @@ async fn fetch_managers(
     let ready =
         managers.iter().filter(|manager| has_leader && manager.voter && manager.reached).count();
     if ready < needed {
-        return Err(Failure::new(format!("{ready} of {needed} vote and are in reach")));
+        return Err(Failure::new(format!("{ready} of {needed} voting managers are reachable")));
     }
     Ok(managers)
 }
@@ -164,7 +164,7 @@ impl ManagerSelection {
 /// Warns that the managers replace their key files. With autolock, they have none.
 pub(crate) fn warn_of_new_key_files(console: &mut Console, cluster: &v1::ClusterInfo) {
     if !cluster.autolock {
-        console.warn("each manager replaces its key file, so renew your copies of key files");
+        console.warn("each manager replaces its key file, so update any copies that you keep");
     }
 }
 

@@ -80,10 +80,10 @@ impl UnitSandbox {
         let (settings, marker_result) = match configured {
             Ok(settings) => (settings, create_marker(&marker)),
             Err(Obstacle::Untrusted(reason)) if marker.exists() => {
-                return Err(Failure::new(format!(
-                    "{unit} cannot start in its sandbox: {reason}. To run it as root instead, set User=root with \
-                     'systemctl edit {unit}'"
-                )));
+                return Err(Failure::new(format!("{unit} cannot start in its sandbox: {reason}"))
+                    .with_details([format!(
+                        "To run it as root instead, set User=root with 'systemctl edit {unit}'."
+                    )]));
             }
             Err(Obstacle::Untrusted(reason) | Obstacle::ChosenByRoot(reason)) => {
                 eprintln!(
@@ -106,15 +106,14 @@ impl UnitSandbox {
             // The command that follows in this unit gets the new settings.
             .and_then(|()| systemctl(&["daemon-reload"]).map(drop))
             .map_err(|error| {
-                Failure::new(format!("cannot put {} in force: {error}", file.display()))
+                Failure::new(format!("cannot apply the drop-in {}: {error}", file.display()))
             })
     }
 
     fn for_unit(unit: &str, was_root: bool) -> Result<Self, Obstacle> {
         let show = |property| {
-            systemctl(&["show", "--value", "--property", property, unit]).map_err(|error| {
-                Obstacle::Untrusted(format!("systemctl does not show it: {error}"))
-            })
+            systemctl(&["show", "--value", "--property", property, unit])
+                .map_err(|error| Obstacle::Untrusted(format!("'systemctl show' failed: {error}")))
         };
         let configured_user = show("User")?;
         let was_reset_by_us = configured_user.is_empty() && was_root;
@@ -126,7 +125,7 @@ impl UnitSandbox {
         argv.pop();
         if !show("ExecStart")?.contains(&format!("argv[]={} ;", argv.join(" "))) {
             let reason =
-                "a drop-in replaces its command; put the options into /etc/default/keyhole";
+                "a drop-in overrides ExecStart=; put the options into /etc/default/keyhole";
             return Err(Obstacle::ChosenByRoot(reason.to_owned()));
         }
 
@@ -184,7 +183,9 @@ impl UnitSandbox {
             {
                 let name = &self.user.name;
                 let path = path.display();
-                return obstacle(format!("the mode of {path} keeps {name} out; open it"));
+                return obstacle(format!(
+                    "user {name} cannot access {path}; change its permissions"
+                ));
             }
         }
         Ok(())
@@ -280,7 +281,10 @@ impl UnitSandbox {
         let is_alone = fs::read_dir(dir).is_ok_and(|mut others| others.all(is_ours))
             && !SHARED_DIRS.iter().any(|shared| dir == Path::new(shared));
         if !is_alone && !self.owns(&metadata) {
-            let reason = format!("{} shares its folder; give it one of its own", file.display());
+            let reason = format!(
+                "{} is in a shared directory; move it to a directory of its own",
+                file.display()
+            );
             return Err(self.obstacle_at(configured, reason));
         }
         // The symlinks that lead to the directory matter too, and only `configured` includes them.
@@ -378,7 +382,12 @@ fn follow_root_owned_links(path: &Path) -> PathBuf {
 /// Converts an I/O error into an untrusted obstacle.
 /// The user can cause such errors, for example by filling the disk.
 pub(super) fn io_obstacle(path: impl AsRef<Path>) -> impl FnOnce(io::Error) -> Obstacle {
-    move |error| Obstacle::Untrusted(format!("cannot give it {}: {error}", path.as_ref().display()))
+    move |error| {
+        Obstacle::Untrusted(format!(
+            "cannot give its user access to {}: {error}",
+            path.as_ref().display()
+        ))
+    }
 }
 
 fn systemctl(args: &[&str]) -> io::Result<String> {

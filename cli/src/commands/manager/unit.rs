@@ -59,7 +59,7 @@ fn allow_unlock_program(sandbox: &mut UnitSandbox, config: &ManagerConfig) -> Re
     match fs::metadata(TPM).map(|device| device.gid()) {
         Ok(0) if needs_device => {
             return Err(Obstacle::ChosenByRoot(format!(
-                "only root may use {TPM}; give it a group, such as tss"
+                "only root may use {TPM}; assign the device to a group, such as tss"
             )));
         }
         Ok(gid @ 1..) => sandbox.set(&format!("SupplementaryGroups={gid}")),
@@ -98,7 +98,10 @@ fn wait_for_tpm() {
 /// allow impersonating the node.
 fn prepare_socket(sandbox: &mut UnitSandbox, config: &ManagerConfig) -> Result<(), Obstacle> {
     if config.socket != ManagerConfig::new("").socket {
-        let reason = format!("its socket is {}; use the default", config.socket.display());
+        let reason = format!(
+            "the sandbox does not support the custom socket {}; use the default",
+            config.socket.display()
+        );
         return Err(Obstacle::ChosenByRoot(reason));
     }
     sandbox.replace_with_symlink(&config.socket, Path::new("manager/manager.sock"))?;

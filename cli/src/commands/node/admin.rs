@@ -114,7 +114,7 @@ fn row(node: &v1::NodeInfo, now: u64) -> Datum {
 pub(crate) struct NodeInspectArgs {
     #[command(flatten)]
     options: InspectOptions,
-    /// Host names, ids or beginnings of ids
+    /// Host names, ids or id prefixes
     #[arg(required = true, value_name = "NODE")]
     nodes: Vec<String>,
 }
@@ -207,10 +207,10 @@ pub(crate) struct NodeUpdateArgs {
     /// Remove a label
     #[arg(long, value_name = "KEY")]
     label_rm: Vec<String>,
-    /// Take tasks (active), only keep them (pause), or take their files (drain)
+    /// Accept new tasks (active), refuse new tasks (pause), or also revoke running tasks' secrets (drain)
     #[arg(long, value_enum)]
     availability: Option<Availability>,
-    /// Do not ask first when running tasks lose their files
+    /// Do not ask for confirmation if running tasks would lose their secrets
     #[arg(short, long)]
     force: bool,
     /// Host name or id; the first 12 characters of the id are enough
@@ -286,7 +286,7 @@ fn has_files(task: &v1::TaskInfo, services: &[v1::ServiceInfo]) -> bool {
 /// Arguments of `keyhole node replace`.
 #[derive(Debug, Args)]
 pub(crate) struct NodeReplaceArgs {
-    /// Host name or id of the old node, which is down
+    /// Host name or id of the old node, which must be offline
     old: String,
     /// Host name or id of the new node
     new: String,
@@ -303,14 +303,15 @@ impl NodeReplaceArgs {
         let new = fetch_node(&mut manager, &self.new).await?;
         if old.connected {
             let reason = format!(
-                "node {} is connected, so it is another machine; the old node comes first",
+                "node {} is connected, so it cannot be replaced; specify the old, offline node \
+                 first",
                 self.old
             );
             return Err(Failure::new(reason).about(&self.old));
         }
         if old.id == new.id {
             return Err(Failure::usage(
-                "both names are of one node; 'keyhole node ls' has the ids",
+                "both arguments refer to the same node; use the ids from 'keyhole node ls'",
             ));
         }
 
@@ -364,8 +365,8 @@ fn stale_constraint_warning(
     let [before, after] =
         if key.contains("hostname") { [&old.hostname, &new.hostname] } else { [&old.id, &new.id] };
     Some(format!(
-        "service {0} still names the old node: keyhole service update --constraint-rm '{constraint}' \
-        --constraint-add '{key}{1}' {0}",
+        "service {0} still has a constraint on the old node: keyhole service update \
+         --constraint-rm '{constraint}' --constraint-add '{key}{1}' {0}",
         service.name,
         value.replacen(before, after, 1)
     ))
@@ -374,7 +375,7 @@ fn stale_constraint_warning(
 /// Arguments of `keyhole node rm`.
 #[derive(Debug, Args)]
 pub(crate) struct NodeRmArgs {
-    /// Remove connected nodes too; their tasks lose their files at once
+    /// Remove connected nodes too; their tasks lose their secrets immediately
     #[arg(short, long)]
     force: bool,
     /// Host names or ids; the first 12 characters of an id are enough
@@ -393,7 +394,11 @@ impl NodeRmArgs {
         let remove = async |console: &mut Console, name: &str| {
             let request = v1::RemoveNodeRequest { node: name.to_owned(), force };
             let removed = manager.api.remove_node(request).await?.into_inner();
-            console.note(&format!("If it was in other hands, this lists what to rotate: keyhole audit exposed --node {}", removed.id));
+            console.note(&format!(
+                "If the node was compromised, list the secrets to rotate: \
+                 keyhole audit exposed --node {}",
+                removed.id
+            ));
             if force && !removed.is_in_kubernetes {
                 console.warn(
                     "this machine can rejoin with the join token, unless you have replaced it: \
@@ -412,7 +417,7 @@ impl NodeRmArgs {
 pub(crate) struct NodePsArgs {
     #[command(flatten)]
     options: PsOptions,
-    /// Host names, ids or beginnings of ids
+    /// Host names, ids or id prefixes
     #[arg(required = true, value_name = "NODE")]
     nodes: Vec<String>,
 }
