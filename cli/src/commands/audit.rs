@@ -36,17 +36,17 @@ pub(crate) enum AuditCommand {
         keyhole audit reads --secret db_password --since 7d\n  \
         keyhole audit reads --node alpha --format json", &query::READS))]
     Reads(AuditSearchArgs),
-    /// List the values that a node, a service or an operator has got
+    /// List the secret versions that were exposed to a node, a service or an operator
     #[command(after_help = help::list("Examples:\n  \
         keyhole audit exposed --node alpha --since 30d\n  \
         keyhole audit exposed --operator ann", &query::EXPOSED))]
     Exposed(AuditExposedArgs),
-    /// List grants that no process holds, and that none has read for 30 days
+    /// List grants that are not in use and have not been read for 30 days
     #[command(after_help = help::list("Examples:\n  \
         keyhole audit unused\n  \
         keyhole audit unused --service web --since 90d", &query::UNUSED))]
     Unused(AuditSearchArgs),
-    /// Find lines that were changed, removed, added or cut off
+    /// Check the audit log for changed, removed, added or truncated lines
     #[command(after_help = "Examples:\n  \
         keyhole audit verify                                  # this machine's manager\n  \
         keyhole audit verify --data-dir /var/lib/keyhole/m2\n  \
@@ -54,7 +54,7 @@ pub(crate) enum AuditCommand {
         keyhole audit verify --allow-removed                  # if the manager has --audit-keep\n  \
         keyhole audit verify --offline old/audit-*            # copies of the files")]
     Verify(AuditVerifyArgs),
-    /// Print the last lines, and follow new ones
+    /// Print the last lines of the audit log, or follow it
     #[command(after_help = "Examples:\n  \
         keyhole audit tail -n 100\n  \
         keyhole audit tail -f | grep --line-buffered '\"outcome\":\"refused\"'")]
@@ -64,7 +64,7 @@ pub(crate) enum AuditCommand {
 /// Selects the manager whose audit is read.
 #[derive(Debug, Args)]
 struct AuditSource {
-    /// Data folder of the manager
+    /// Data directory of the manager
     #[arg(long, value_name = "DIR", default_value = DATA_DIR)]
     data_dir: PathBuf,
 }
@@ -93,7 +93,8 @@ impl AuditSource {
         let files = files(&dir).map_err(|error| read_failure(&dir, &error))?;
         if files.is_empty() {
             return Err(Failure::new(format!(
-                "there are no audit files in {}; give the manager's data folder with --data-dir",
+                "there are no audit log files in {}; specify the manager's data directory with \
+                 --data-dir",
                 dir.display()
             )));
         }
@@ -104,9 +105,11 @@ impl AuditSource {
 fn read_failure(path: &Path, error: &std::io::Error) -> Failure {
     let hint = match error.kind() {
         std::io::ErrorKind::PermissionDenied => "; run this as root",
-        std::io::ErrorKind::NotFound => "; give the manager's data folder with --data-dir",
-        std::io::ErrorKind::IsADirectory => "; name the audit files in it, or use --data-dir",
+        std::io::ErrorKind::NotFound => "; specify the manager's data directory with --data-dir",
+        std::io::ErrorKind::IsADirectory => {
+            "; specify the audit log files in it, or use --data-dir"
+        }
         _ => "",
     };
-    Failure::new(format!("cannot read the audit in {}: {error}{hint}", path.display()))
+    Failure::new(format!("cannot read the audit log in {}: {error}{hint}", path.display()))
 }

@@ -48,21 +48,22 @@ pub(crate) const EXAMPLES: &str = "Examples:\n  \
     keyhole dev                                                # a shell that is a task\n  \
     keyhole dev --secret db_password=./pw -- ./app --port 80   # a command with a secret\n  \
     keyhole dev --mount /run/secrets < /dev/null               # until Ctrl-C, for other terminals\n\n\
-    The shell or command is a task of the service 'dev'. KEYHOLE_SECRETS names the folder of its files; \
-    KEYHOLE_HOST and KEYHOLE_NODE_SOCKET point to its cluster. Everything is in memory and is gone at the end.\n\
-    The exit code is that of the command, 125 if keyhole failed, 126 if the command cannot be executed, or \
-    127 if it is not found.";
+    The shell or command is a task of the service 'dev'. KEYHOLE_SECRETS is the directory with \
+    its secrets; KEYHOLE_HOST and KEYHOLE_NODE_SOCKET point to its cluster. Everything is in \
+    memory and is discarded on exit.\n\
+    The exit code is that of the command, 125 if keyhole failed, 126 if the command cannot be \
+    executed, or 127 if it is not found.";
 
 /// Arguments of `keyhole dev`.
 #[derive(Debug, Args)]
 pub(crate) struct DevArgs {
-    /// Where tasks find their secrets [default: a temporary folder]
+    /// Where tasks find their secrets [default: a temporary directory]
     #[arg(long, value_name = "DIR")]
     mount: Option<PathBuf>,
-    /// Give the task a secret from a file, or - for standard input
+    /// Grant the task a secret read from a file, or - for standard input
     #[arg(long, value_name = "NAME=FILE", value_parser = named_file)]
     secret: Vec<(String, PathBuf)>,
-    /// Also serve the page of 'keyhole ui', and print its address
+    /// Also serve the web UI, and print its address
     #[arg(long)]
     ui: bool,
     /// Command and its arguments; default: a shell

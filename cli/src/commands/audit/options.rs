@@ -11,13 +11,13 @@ use keyhole_terminal::text::size;
 /// The options of `keyhole manager run` for the audit.
 #[derive(Debug, Args)]
 pub(crate) struct AuditOptions {
-    /// Size at which the audit continues in a new file, at least 4KiB [default: 64MiB]
+    /// Size at which a new audit log file is started, at least 4KiB [default: 64MiB]
     #[arg(long, value_name = "BYTES", value_parser = size::parse)]
     audit_file_size: Option<u64>,
-    /// Time after which old audit files are removed: 365d, 2years [default: never]
+    /// Retention period of audit log files: 365d, 2years [default: forever]
     #[arg(long, value_name = "TIME", value_parser = humantime::parse_duration)]
     audit_keep: Option<Duration>,
-    /// Syslog socket that gets a copy of the audit, such as /dev/log
+    /// Syslog socket that receives a copy of the audit log, such as /dev/log
     #[arg(long, value_name = "PATH")]
     audit_syslog: Option<PathBuf>,
 }
@@ -27,7 +27,7 @@ impl AuditOptions {
         let defaults = AuditConfig::default();
         let file_bytes = self.audit_file_size.unwrap_or(defaults.file_bytes);
         if file_bytes < MIN_FILE_BYTES {
-            return Err(Failure::usage("--audit-file-size is below 4KiB, the smallest size"));
+            return Err(Failure::usage("--audit-file-size must be at least 4KiB"));
         }
         Ok(AuditConfig { file_bytes, retention: self.audit_keep, syslog: self.audit_syslog })
     }

@@ -98,19 +98,19 @@ struct QueryOptions {
 /// Arguments of `keyhole audit changes`, `reads` and `unused`.
 #[derive(Debug, Args)]
 pub(crate) struct AuditSearchArgs {
-    /// Only this secret, also as the input of a template
+    /// Only this secret, including its use in templates
     #[arg(long, value_name = "NAME", value_parser = non_empty_name)]
     secret: Option<String>,
     /// Only this service
     #[arg(long, value_name = "NAME", value_parser = non_empty_name)]
     service: Option<String>,
-    /// Only this node: host name or id, also of a removed one (not for unused)
+    /// Only this current or removed node: host name or id (not for 'audit unused')
     #[arg(long, value_name = "NODE", value_parser = non_empty_name)]
     node: Option<String>,
-    /// Only who did it: an operator or a uid; for reads, a service, node or program
+    /// Only this actor: an operator or a uid; for reads, a service, node or program
     #[arg(long, value_name = "NAME", value_parser = non_empty_name)]
     actor: Option<String>,
-    /// End of the period, as --since; a day counts to its end (not for unused)
+    /// End of the period, in the format of --since; a date includes that day (not for 'audit unused')
     #[arg(long, value_name = "TIME", value_parser = TimeArg::parse)]
     until: Option<TimeArg>,
     #[command(flatten)]
@@ -121,7 +121,7 @@ pub(crate) struct AuditSearchArgs {
 #[derive(Debug, Args)]
 #[command(group = ArgGroup::new("party").required(true))]
 pub(crate) struct AuditExposedArgs {
-    /// Host name or id, also of a removed node
+    /// Host name or id of a current or removed node
     #[arg(long, value_name = "NODE", group = "party", value_parser = non_empty_name)]
     node: Option<String>,
     /// Name of a service
@@ -171,9 +171,10 @@ impl TimeArg {
         if let Some(day) = exact(&format!("{text}T00:00:00Z")) {
             return Ok(Self::Day(day));
         }
-        humantime::parse_duration(text).map(Self::Ago).map_err(
-            |_| "give a time such as 30d or 12h, a day such as 2027-01-02, or 2027-01-02T15:04:05Z",
-        )
+        humantime::parse_duration(text).map(Self::Ago).map_err(|_| {
+            "expected a duration such as 30d or 12h, a date such as 2027-01-02, or \
+                2027-01-02T15:04:05Z"
+        })
     }
 
     /// Nanoseconds since the Unix epoch. Never 0, which means "unset" in a request.
@@ -208,7 +209,8 @@ impl AuditSearchArgs {
             _ => {
                 if self.node.is_some() || self.until.is_some() {
                     return Err(Failure::usage(
-                        "a grant is unused only on all nodes and until now; leave out --node and --until",
+                        "'audit unused' always covers all nodes up to the present; omit --node \
+                         and --until",
                     ));
                 }
                 self.options.since.get_or_insert(TimeArg::Ago(UNUSED_AFTER));
@@ -277,7 +279,7 @@ impl QueryOptions {
         let ends_before_start = query.until != 0 && query.until <= query.since;
         if query.since > now || ends_before_start {
             return Err(Failure::usage(
-                "the period does not begin before its end; check --since, which is in UTC",
+                "--since must be in the past, and before --until; times are in UTC",
             ));
         }
 
@@ -292,8 +294,13 @@ impl QueryOptions {
             let earlier = answer.rows.iter().filter(|row| row.is_of_earlier_secret);
             for name in earlier.map(|row| &row.secret).collect::<BTreeSet<_>>() {
                 console.note(&format!(
-                    "{name}: an earlier secret had this name, and its values cannot be compared with today's; --format 'table {{{{.Secret}}}}\\t{{{{.Versions}}}}\\t{{{{.SecretID}}}}' tells them apart"
+                    "{name}: an earlier secret had this name, and its values cannot be compared \
+                     with the current secret's"
                 ));
+                console.note(
+                    "  To tell them apart, add: \
+                     --format 'table {{.Secret}}\\t{{.Versions}}\\t{{.SecretID}}'",
+                );
             }
         }
         answer.notes.iter().for_each(|note| console.note(note));
@@ -307,13 +314,13 @@ fn require_complete(answer: &v1::AuditAnswer, now: u64) -> Result<(), Failure> {
     let Some(until) = answer.gaps.iter().map(|gap| gap.until).max() else { return Ok(()) };
     let reasons = Vec::from_iter(answer.gaps.iter().map(|gap| gap.why.as_str())).join("; ");
     Err(Failure::new(match until {
-        u64::MAX => format!("the answer may be incomplete: {reasons}"),
+        u64::MAX => format!("the result may be incomplete: {reasons}"),
         _ => {
             let next = UNIX_EPOCH + Duration::from_nanos(until) + Duration::from_secs(1);
             let next = humantime::format_rfc3339_seconds(next);
             // A gap in the reads lasts to the end of its day.
-            let ahead = if until > now { ", which has not come yet" } else { "" };
-            format!("the answer is complete only with --since {next}{ahead}: {reasons}")
+            let ahead = if until > now { ", which is in the future" } else { "" };
+            format!("the result is complete only with --since {next}{ahead}: {reasons}")
         }
     }))
 }

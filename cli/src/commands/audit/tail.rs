@@ -28,10 +28,10 @@ const MAX_REMOTE_LINES: usize = 10_000;
 pub(crate) struct AuditTailArgs {
     #[command(flatten)]
     source: AuditSource,
-    /// Print new lines as they come, until interrupted
+    /// Keep printing new lines until interrupted
     #[arg(short, long)]
     follow: bool,
-    /// Number of lines to begin with
+    /// Number of recent lines to print
     #[arg(short = 'n', long, value_name = "NUMBER", default_value_t = 10)]
     lines: usize,
 }

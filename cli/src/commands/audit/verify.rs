@@ -23,16 +23,16 @@ use super::{AuditSource, read_failure};
 pub(crate) struct AuditVerifyArgs {
     #[command(flatten)]
     source: AuditSource,
-    /// Check the files without asking a manager; misses lines cut off at the end
+    /// Check the files without contacting a manager; cannot detect a truncated log
     #[arg(long)]
     offline: bool,
     /// Accept that --audit-keep has removed old files
     #[arg(long)]
     allow_removed: bool,
-    /// Data folder of a manager that knows the node's last lines
+    /// Verify a node's audit log against the checkpoints in this data directory of a manager
     #[arg(long, value_name = "DIR")]
     checkpoints: Vec<PathBuf>,
-    /// Files to check, oldest first; default: all in the data folder
+    /// Files to check, oldest first; default: all in the data directory
     #[arg(value_name = "FILE")]
     files: Vec<PathBuf>,
 }
@@ -49,7 +49,8 @@ impl AuditVerifyArgs {
         }
         if !self.checkpoints.is_empty() {
             return Err(Failure::usage(
-                "--checkpoints is only for the audit of a node; name the node's data folder with --data-dir",
+                "--checkpoints applies only to a node's audit log; specify the node's data \
+                 directory with --data-dir",
             ));
         }
 
@@ -72,11 +73,11 @@ impl AuditVerifyArgs {
         let report = verifier.finish();
 
         let checkpoint_summary = if self.offline {
-            "not compared with what the cluster noted (--offline)".to_owned()
+            "not compared with the cluster's checkpoints (--offline)".to_owned()
         } else if let Some(newest) = &report.newest {
             describe_checkpoint("the cluster", newest, &report, now)
         } else {
-            "the cluster has noted none of them yet".to_owned()
+            "the cluster has no checkpoint of this log yet".to_owned()
         };
         print_report("manager", &report, &checkpoint_summary, console)
     }
@@ -103,7 +104,8 @@ impl AuditVerifyArgs {
             let files = list_manager_files(&dir).map_err(|error| read_failure(&dir, &error))?;
             if files.is_empty() {
                 return Err(Failure::new(format!(
-                    "there are no audit files of a manager in {}; name a manager's data folder with --checkpoints",
+                    "there is no manager's audit log in {}; specify a manager's data directory \
+                     with --checkpoints",
                     dir.display()
                 )));
             }
@@ -116,7 +118,7 @@ impl AuditVerifyArgs {
         } else {
             Some(
                 node_checkpoints(files, &manager_files)
-                    .map_err(|error| Failure::new(format!("cannot read the audit: {error}")))?,
+                    .map_err(|error| Failure::new(format!("cannot read the audit log: {error}")))?,
             )
         };
 
@@ -125,7 +127,7 @@ impl AuditVerifyArgs {
         read_all(&mut verifier, files)?;
         let report = verifier.finish();
         let checkpoint_summary = match &report.newest {
-            None => "not compared with what its managers noted (--checkpoints)".to_owned(),
+            None => "not compared with its managers' checkpoints (--checkpoints)".to_owned(),
             Some(newest) => describe_checkpoint("its managers", newest, &report, now),
         };
         print_report("node", &report, &checkpoint_summary, console)
@@ -152,14 +154,14 @@ fn print_report(
     // The exit code must report problems even if printing failed, as when `head` closes the pipe.
     if count > 0 {
         return Err(Failure::new(format!(
-            "the audit of {kind} {} is not whole: {count} problem(s) found",
+            "the audit log of {kind} {} failed verification: {count} problem(s) found",
             if writer.is_empty() { "(unknown)" } else { writer }
         )));
     }
     printed?;
     let files = if *files == 1 { "1 file".to_owned() } else { format!("{files} files") };
     console
-        .line(&format!("whole: {lines} lines in {files} of {kind} {writer}; {checkpoint_summary}"))
+        .line(&format!("intact: {lines} lines in {files} of {kind} {writer}; {checkpoint_summary}"))
 }
 
 /// The checkpoints by manager id. A checkpoint is a past head of an audit log, as recorded by the
@@ -168,7 +170,7 @@ async fn fetch_checkpoints(
     global: &GlobalOptions,
 ) -> Result<BTreeMap<String, Vec<Checkpoint>>, Failure> {
     let mut manager = ManagerClient::connect(global).await.map_err(|failure| {
-        Failure::new(format!("{failure}; --offline looks at the files alone"))
+        Failure::new(format!("{failure}; use --offline to check the files without a manager"))
     })?;
     let reply = manager.api.audit_heads(v1::AuditHeadsRequest {}).await?.into_inner();
     let mut checkpoints = BTreeMap::new();
@@ -211,5 +213,5 @@ fn describe_checkpoint(
     let count = report.matching;
     let line = newest.head.seq;
     let when = time::ago(newest.at, now).to_lowercase();
-    format!("{recorder} noted {count} of them, last line {line}, {when}")
+    format!("matches {count} checkpoint(s) from {recorder}, the latest at line {line}, {when}")
 }

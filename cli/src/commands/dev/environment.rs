@@ -65,14 +65,14 @@ impl BaseDir {
         loop {
             match make_dir(&path) {
                 Err(error) if error.kind() == io::ErrorKind::AlreadyExists => {}
-                created => created.map_err(io_failure("make the folder", &path))?,
+                created => created.map_err(io_failure("create the directory", &path))?,
             }
             let lock = match open_dir(&path) {
                 // Another instance has just removed the shared directory, so create it again.
                 Err(error) if error.kind() == io::ErrorKind::NotFound => continue,
-                opened => opened.map_err(io_failure("open the folder", &path))?,
+                opened => opened.map_err(io_failure("open the directory", &path))?,
             };
-            let metadata = lock.metadata().map_err(io_failure("look at", &path))?;
+            let metadata = lock.metadata().map_err(io_failure("read the metadata of", &path))?;
             if metadata.uid() != rustix::process::geteuid().as_raw() {
                 return Err(Failure::new(format!(
                     "{} does not belong to root, because another user created it; remove it",
@@ -112,9 +112,9 @@ impl BaseDir {
             let dir = self.path.join(number.to_string());
             match make_dir(&dir) {
                 Err(error) if error.kind() == io::ErrorKind::AlreadyExists => continue,
-                made => made.map_err(io_failure("make the folder", &dir))?,
+                made => made.map_err(io_failure("create the directory", &dir))?,
             }
-            let lock = open_dir(&dir).map_err(io_failure("open the folder", &dir))?;
+            let lock = open_dir(&dir).map_err(io_failure("open the directory", &dir))?;
             flock(&lock, FlockOperation::NonBlockingLockExclusive)
                 .map_err(|error| io_failure("lock", &dir)(error.into()))?;
             let mut claim = Claim { dir, record: Record::default(), _lock: lock };
@@ -131,12 +131,12 @@ impl BaseDir {
                 Err(error) if error.kind() == io::ErrorKind::AlreadyExists => claim.remove_dir()?,
                 Err(error) => {
                     claim.remove_dir()?;
-                    return Err(io_failure("make the cgroup", &cgroup)(error));
+                    return Err(io_failure("create the cgroup", &cgroup)(error));
                 }
             }
         }
         Err(Failure::new(format!(
-            "too many 'keyhole dev' processes use {}: end some of them",
+            "too many 'keyhole dev' processes use {}: stop some of them",
             self.path.display()
         )))
     }
@@ -189,7 +189,7 @@ impl Claim {
             let root = CgroupRoot::find().map_err(Failure::new)?;
             if root.id_of(path).is_ok_and(|current| current == CgroupId(*id)) {
                 destroy_cgroup(path)
-                    .map_err(io_failure("end all processes of the cgroup", path))?;
+                    .map_err(io_failure("kill the processes in the cgroup", path))?;
             }
         }
         if let Some(mount) = &self.record.mount {
@@ -246,7 +246,7 @@ fn wait_until_empty(path: &Path, deadline: Instant) -> io::Result<()> {
         }
         let left = deadline.saturating_duration_since(Instant::now());
         if left.is_zero() {
-            return Err(io::Error::new(io::ErrorKind::TimedOut, "some processes do not end"));
+            return Err(io::Error::new(io::ErrorKind::TimedOut, "some processes did not exit"));
         }
         let left =
             Timespec { tv_sec: left.as_secs().cast_signed(), tv_nsec: left.subsec_nanos().into() };
@@ -301,13 +301,13 @@ impl DevEnvironment {
 
     fn populate(&mut self, mount: Option<&Path>) -> Result<(), Failure> {
         for cgroup in [self.daemons_cgroup(), self.tasks_cgroup()] {
-            fs::create_dir(&cgroup).map_err(io_failure("make the cgroup", &cgroup))?;
+            fs::create_dir(&cgroup).map_err(io_failure("create the cgroup", &cgroup))?;
         }
         let private = self.claim.dir.join("private");
         DirBuilder::new()
             .mode(0o700)
             .create(&private)
-            .map_err(io_failure("make the folder", &private))?;
+            .map_err(io_failure("create the directory", &private))?;
         if let Some(mount) = mount {
             self.prepare_mount_point(mount)?;
         }
@@ -321,7 +321,10 @@ impl DevEnvironment {
         let path =
             std::path::absolute(requested).map_err(io_failure("resolve --mount", requested))?;
         let (Some(parent), Some(name)) = (path.parent(), path.file_name()) else {
-            return Err(Failure::usage(format!("--mount {}: give a folder", requested.display())));
+            return Err(Failure::usage(format!(
+                "--mount {}: the path must end in a directory name",
+                requested.display()
+            )));
         };
         let mounts = mountinfo::read().map_err(io_failure("look for mounts at", &path))?;
         let exists = |path: &&Path| {
@@ -335,7 +338,7 @@ impl DevEnvironment {
             .recursive(true)
             .mode(0o755)
             .create(parent)
-            .map_err(io_failure("make the folder", parent))?;
+            .map_err(io_failure("create the directory", parent))?;
         let parent = parent.canonicalize().map_err(io_failure("resolve --mount", parent))?;
         self.mount = parent.join(name);
         Ok(())

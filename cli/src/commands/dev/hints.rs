@@ -7,10 +7,11 @@ use keyhole_terminal::text::shell_quote;
 use super::environment::DevEnvironment;
 
 /// Text above the hint when a shell runs.
-pub(super) const SHELL_BANNER: &str = "This shell is a task of the service 'dev', with a manager and a node of its own; when it ends, they end.\n";
+pub(super) const SHELL_BANNER: &str = "This shell is a task of the service 'dev', with a \
+    temporary manager and node that stop when you exit.\n";
 /// Additional line in the hint when a shell runs.
 pub(super) const SHELL_HINT: &str =
-    "  keyhole service update dev --secret-add db_password        # now this shell finds it, too\n";
+    "  keyhole service update dev --secret-add db_password        # lets this shell read it too\n";
 /// Text above the hint when neither a shell nor a command runs.
 pub(super) const SERVING_BANNER: &str =
     "A manager and a node run until Ctrl-C; then all their data is removed.\n";

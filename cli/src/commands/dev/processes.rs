@@ -37,16 +37,16 @@ const STOP_TIMEOUT: Duration = Duration::from_secs(10);
 /// Arguments of the internal command `keyhole dev-part`.
 #[derive(Debug, Args)]
 pub(crate) struct DevPartArgs {
-    /// The dev
+    /// Process id of 'keyhole dev'
     #[arg(long)]
     parent: u32,
     /// The cgroup to enter
     #[arg(long)]
     cgroup: Option<PathBuf>,
-    /// Whether the parent's death kills it, or asks it to end
+    /// Receive SIGKILL instead of SIGTERM when the parent exits
     #[arg(long)]
     kill: bool,
-    /// What to become
+    /// Arguments of the keyhole command to execute
     #[arg(required = true, last = true)]
     words: Vec<OsString>,
 }
@@ -59,7 +59,7 @@ impl DevPartArgs {
             .map_err(|error| Failure::new(format!("cannot set a parent-death signal: {error}")))?;
         let parent = rustix::process::getppid().map(|pid| pid.as_raw_nonzero().get());
         if parent != i32::try_from(self.parent).ok() {
-            return Err(Failure::new("'keyhole dev' has ended"));
+            return Err(Failure::new("'keyhole dev' exited"));
         }
         if let Some(cgroup) = &self.cgroup {
             let procs = OpenOptions::new().write(true).open(cgroup.join("cgroup.procs"));
@@ -227,8 +227,8 @@ impl Daemon {
         let log = std::fs::read_to_string(log).unwrap_or_default();
         let error = log.lines().rev().find_map(|line| line.strip_prefix("keyhole: "));
         Failure::new(match error {
-            Some(error) => format!("the {name} of 'keyhole dev' has ended: {error}"),
-            None => format!("'keyhole dev' ends because its {name} has ended ({status})"),
+            Some(error) => format!("the {name} of 'keyhole dev' exited: {error}"),
+            None => format!("'keyhole dev' stopped because its {name} exited ({status})"),
         })
     }
 }
