@@ -325,6 +325,12 @@ impl ClusterRestoreArgs {
                 BackupKey::Identities(identities)
             }
             (Some(source), None) => BackupKey::Passphrase(read_passphrase(console, source)?),
+            (None, None) if !io::stdin().is_terminal() => {
+                return Err(Failure::usage(
+                    "the backup is encrypted: use --identity-file FILE (an age private key) or \
+                     --passphrase-file FILE, or run this at a terminal to type the passphrase",
+                ));
+            }
             (None, None) => {
                 BackupKey::Passphrase(prompt_passphrase(console, "Passphrase of the backup: ")?)
             }
@@ -490,6 +496,12 @@ fn read_secret(source: &Path, description: &str, limit: usize) -> Result<SecretB
 }
 
 fn prompt_twice(console: &mut Console) -> Result<SecretBytes, Failure> {
+    if !io::stdin().is_terminal() {
+        return Err(Failure::usage(
+            "a backup must be encrypted: use --recipient AGE1... (an age public key) or \
+             --passphrase-file FILE, or run this at a terminal to type a passphrase",
+        ));
+    }
     let first = prompt_passphrase(console, "Passphrase for the backup: ")?;
     if prompt_passphrase(console, "Repeat the passphrase: ")? == first {
         Ok(first)
@@ -500,12 +512,6 @@ fn prompt_twice(console: &mut Console) -> Result<SecretBytes, Failure> {
 
 /// Reads one line from the terminal, without echo.
 fn prompt_passphrase(console: &mut Console, prompt: &str) -> Result<SecretBytes, Failure> {
-    let stdin = io::stdin();
-    if !stdin.is_terminal() {
-        return Err(Failure::usage(
-            "no passphrase: give --passphrase-file FILE, or run this command at a terminal and type it",
-        ));
-    }
     read_hidden(console, prompt, MAX_PASSPHRASE_BYTES, EndKey::Enter)
 }
 
