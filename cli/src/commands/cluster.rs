@@ -7,6 +7,7 @@ mod lock;
 mod setup;
 pub(super) mod status;
 mod update;
+pub(super) mod which_command;
 
 use std::path::PathBuf;
 
@@ -43,11 +44,11 @@ pub(crate) enum ClusterCommand {
         keyhole cluster join-token -q node | ssh root@node-2 keyhole cluster join 10.0.0.1:7070")]
     Join(ClusterJoinArgs),
     /// Show the state and the settings of the cluster
-    #[command(after_help = keyhole_terminal::help::object("Examples:\n  \
+    #[command(after_help = keyhole_terminal::help::object(&which_command::with_status_guide("Examples:\n  \
         keyhole cluster status\n  \
         keyhole cluster status --wait     # after 'manager run ... &'\n  \
         keyhole cluster status --check || echo 'the cluster needs attention'     # in a cron job\n  \
-        keyhole cluster status --format '{{.Secrets}} {{.ValueBytes}}'", status::datum))]
+        keyhole cluster status --format '{{.Secrets}} {{.ValueBytes}}'"), status::datum))]
     Status(ClusterStatusArgs),
     /// Print or replace the token for joining the cluster
     #[command(after_help = "Examples:\n  \
@@ -57,31 +58,31 @@ pub(crate) enum ClusterCommand {
         keyhole cluster join-token --rotate node          # a new token; the old one stops working")]
     JoinToken(ClusterJoinTokenArgs),
     /// Replace the value key and re-encrypt all secret values
-    #[command(after_help = "Examples:\n  \
+    #[command(after_help = which_command::with_key_guide("Examples:\n  \
         keyhole cluster rotate-keys\n  \
         keyhole cluster rotate-keys --wait     # until the old key is gone\n\n\
         The join tokens change too. The cluster does this automatically when a manager is removed \
-        or demoted.")]
+        or demoted."))]
     RotateKeys(ClusterRotateKeysArgs),
     /// Print or replace the root CA
-    #[command(after_help = "Examples:\n  \
+    #[command(after_help = which_command::with_key_guide("Examples:\n  \
         keyhole cluster ca                     # the certificate\n  \
         keyhole cluster ca --rotate --wait     # until all certificates are renewed\n  \
         keyhole cluster ca --rotate --ca-cert ca.pem --ca-key ca.key     # a root CA of your own\n\n\
         Running tasks are not affected. The join tokens change, because they identify the CA. The \
-        cluster does this automatically when a manager is removed or demoted.")]
+        cluster does this automatically when a manager is removed or demoted."))]
     Ca(ClusterCaArgs),
     /// Replace the database keys and re-encrypt each manager's database
-    #[command(after_help = "Examples:\n  \
+    #[command(after_help = which_command::with_key_guide("Examples:\n  \
         keyhole cluster rotate-store-keys --wait\n\n\
         With autolock, the unlock key changes too. An unreachable manager re-encrypts its \
-        database when it reconnects.")]
+        database when it reconnects."))]
     RotateStoreKeys(ClusterRotateStoreKeysArgs),
     /// Make deleted secrets unreadable in old copies of managers' disks
-    #[command(after_help = "Examples:\n  \
+    #[command(after_help = which_command::with_key_guide("Examples:\n  \
         keyhole secret rm db_password && keyhole cluster shred --wait\n\n\
         This replaces the value key and the database keys, and deletes older Raft logs. Backups \
-        stay readable, and so do copies of a disk that include its key file.")]
+        stay readable, and so do copies of a disk that include its key file."))]
     Shred(ClusterShredArgs),
     /// Unlock a manager that was started with autolock
     #[command(after_help = "Examples:\n  \
@@ -89,10 +90,10 @@ pub(crate) enum ClusterCommand {
         pass show keyhole | keyhole cluster unlock")]
     Unlock(ClusterUnlockArgs),
     /// Print or replace the key that unlocks managers
-    #[command(after_help = "Examples:\n  \
+    #[command(after_help = which_command::with_key_guide("Examples:\n  \
         keyhole cluster unlock-key\n  \
         keyhole cluster unlock-key -q | pass insert -e keyhole\n  \
-        keyhole cluster unlock-key --rotate    # a new key; each manager re-encrypts its database")]
+        keyhole cluster unlock-key --rotate    # a new key; each manager re-encrypts its database"))]
     UnlockKey(ClusterUnlockKeyArgs),
     /// Change settings of the cluster
     #[command(after_help = "Examples:\n  \

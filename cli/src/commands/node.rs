@@ -23,6 +23,7 @@ use keyhole_terminal::render::inspect::{InspectFormat, pretty_lines};
 use keyhole_terminal::render::listing::ListOptions;
 use keyhole_terminal::text::time;
 
+use crate::commands::cluster::which_command::with_status_guide;
 use crate::options::logs::LogOptions;
 use crate::options::metrics::MetricsOptions;
 use crate::options::wait::WaitTimeout;
@@ -43,10 +44,10 @@ pub(crate) enum NodeCommand {
     #[command(hide = true)]
     Mounter(LogOptions),
     /// Show the state of this machine's node
-    #[command(after_help = keyhole_terminal::help::object("Examples:\n  \
+    #[command(after_help = keyhole_terminal::help::object(&with_status_guide("Examples:\n  \
         keyhole node status\n  \
         keyhole node status --wait     # after 'node run ... &'\n  \
-        keyhole node status --format '{{.Manager}} {{.Trouble}}'", datum))]
+        keyhole node status --format '{{.Manager}} {{.Trouble}}'"), datum))]
     Status(NodeStatusArgs),
     /// Reload this machine's node with the installed keyhole binary
     #[command(after_help = "Examples:\n  \
