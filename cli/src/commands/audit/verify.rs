@@ -161,7 +161,7 @@ fn print_report(
     printed?;
     let files = if *files == 1 { "1 file".to_owned() } else { format!("{files} files") };
     console
-        .line(&format!("intact: {lines} lines in {files} of {kind} {writer}; {checkpoint_summary}"))
+        .line(&format!("whole: {lines} lines in {files} of {kind} {writer}; {checkpoint_summary}"))
 }
 
 /// The checkpoints by manager id. A checkpoint is a past head of an audit log, as recorded by the

@@ -35,14 +35,14 @@ impl PackagedUnit {
     fn compare_settings(&self, at_start: &ManagerConfig, file: &UnitFile, report: &mut UnitReport) {
         let mut texts: Vec<String> = file.warnings(self.command_line);
         match ManagerRunArgs::unit_config(&file.variables()) {
-            Err(error) => texts.push(format!("would fail to restart: {error}")),
+            Err(error) => texts.push(format!("would not start again: {error}")),
             Ok(next) => {
                 if next.kek() != at_start.kek() {
                     report.key_file = Some(next.kek());
                 }
                 if at_start.unlock_with.is_some() && next.unlock_with.is_none() {
                     let text = "its auto-unlock program is no longer configured, so it would stay \
-                        locked after a restart; run on that machine";
+                        locked after a restart; on its machine, run";
                     report.problems.push(settings_problem(ProblemKind::ManualStart, text));
                 }
             }
@@ -50,7 +50,7 @@ impl PackagedUnit {
         for text in texts {
             report.problems.push(settings_problem(
                 ProblemKind::NextStart,
-                &format!("{text}; run on that machine"),
+                &format!("{text}; on its machine, run"),
             ));
         }
     }
@@ -64,14 +64,14 @@ impl ServiceUnit for PackagedUnit {
             self.compare_settings(at_start, &file, &mut report);
         }
         if is_unsandboxed() {
-            let text = "the manager runs without its own user and sandbox; to see why, run on \
-                that machine";
+            let text = "the manager runs without its own user and sandbox; for the reason, run on \
+                its machine";
             let command = "journalctl -u keyhole-manager -g sandbox";
             report.problems.push(Problem::new(ProblemKind::NoSandbox, "", text, command));
         }
         if !is_enabled() {
-            let text = "its unit is not enabled, so it will not start after a reboot; run on that \
-                machine";
+            let text = "its unit is not enabled, so it will not start after a reboot; on its \
+                machine, run";
             let command = "systemctl enable keyhole-manager";
             report.problems.push(Problem::new(ProblemKind::ManualStart, "", text, command));
         }

@@ -80,10 +80,10 @@ impl UnitSandbox {
         let (settings, marker_result) = match configured {
             Ok(settings) => (settings, create_marker(&marker)),
             Err(Obstacle::Untrusted(reason)) if marker.exists() => {
-                return Err(Failure::new(format!("{unit} cannot start in its sandbox: {reason}"))
-                    .with_details([format!(
-                        "To run it as root instead, set User=root with 'systemctl edit {unit}'."
-                    )]));
+                return Err(Failure::new(format!(
+                    "{unit} cannot start in its sandbox: {reason}. To run it as root instead, set \
+                     User=root with 'systemctl edit {unit}'"
+                )));
             }
             Err(Obstacle::Untrusted(reason) | Obstacle::ChosenByRoot(reason)) => {
                 eprintln!(
