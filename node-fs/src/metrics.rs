@@ -36,19 +36,19 @@ impl DaemonReport for WorkerReport {
         };
         let help = "Whether a manager is connected";
         page.gauge("node_connected", help, manager.is_some().into());
-        let help = "How long no manager has been connected; 0 while one is";
+        let help = "Seconds without a connection to a manager; 0 while connected";
         page.gauge("node_last_contact_seconds", help, disconnected_seconds);
         let help = "Tasks on this node. Pending tasks wait for their files, rejected ones get none";
         page.gauges("node_tasks", help, "state", self.count_tasks());
         let read = |count: &AtomicU64| count.load(Ordering::Relaxed);
         let opens =
             [("allowed", read(&self.opens.allowed)), ("refused", read(&self.opens.refused))];
-        page.counters("node_opens", "Opens of files with secrets", "outcome", opens);
-        let help = "Processes that wait for the files of their task";
+        page.counters("node_opens", "Attempts to open a secret file", "outcome", opens);
+        let help = "Processes that are waiting for their task's secrets";
         page.gauge("node_waiting_readers", help, self.waiting.count() as f64);
-        let help = "How often a process that serves the files was started since the node started";
+        let help = "Starts of the worker process since the node started";
         page.counter("node_worker_starts", help, self.worker_starts);
-        let help = "Opens of files that have no line in the audit";
+        let help = "Opens of secret files that are missing from the audit log";
         page.counter("node_audit_dropped_lines", help, read(&self.opens.dropped));
         let expiry = self.tls.identity().map(|own| ("node", own.subject().not_after as f64));
         let help = "When certificates expire, in seconds since 1970";

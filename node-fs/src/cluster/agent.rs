@@ -47,20 +47,21 @@ pub enum AgentError {
     #[error("{addr}: {message}")]
     Status { addr: String, message: String },
     #[error(
-        "this node was removed from the cluster and shows no secrets ({addr}: {message}): to join again, \
-         remove the file `identity` in its data folder, and start it with --join ADDR and --token-file FILE"
+        "this node was removed from the cluster and serves no secrets ({addr}: {message}): to \
+         join again, remove the file `identity` from its data directory, and start the node with \
+         --join ADDR and --token-file FILE"
     )]
     Removed { addr: String, message: String },
     #[error("{addr}: {message}")]
     DuplicateIdentity { addr: String, message: String },
     #[error("{addr}: {source}")]
     Stream { addr: String, source: StreamError },
-    #[error("cannot make a key for the stream of assignments: {0}")]
+    #[error("cannot generate a key for the assignment stream: {0}")]
     Key(#[from] keyhole_secmem::LockError),
     /// The key for the stream's values cannot be used.
     #[error(transparent)]
     Seal(#[from] SealError),
-    #[error("no address of a manager is known: start the node with --join ADDR")]
+    #[error("this node has no manager address: start it with --join ADDR")]
     NoManagers,
     /// This worker is shutting down.
     #[error(transparent)]

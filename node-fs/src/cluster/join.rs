@@ -29,7 +29,8 @@ pub use store::{IdentityStore, StoreError, StoredIdentity};
 #[derive(Debug, thiserror::Error)]
 pub enum JoinError {
     #[error(
-        "this node has not joined a cluster yet ({} is not there): give --join ADDR and --token-file FILE; `keyhole cluster join-token worker` shows the token", .identity.display()
+        "this node has not joined a cluster yet ({} does not exist): pass --join ADDR and \
+         --token-file FILE; `keyhole cluster join-token node` shows the token", .identity.display()
     )]
     NotJoined { identity: PathBuf },
     #[error("cannot read the token file {}: {source}", .path.display())]
@@ -39,8 +40,8 @@ pub enum JoinError {
     #[error("{}: {source}", .path.display())]
     Token { path: PathBuf, source: TokenError },
     #[error(
-        "the manager at {addr} does not match the join token: its root CA has another digest; check the address, \
-         or get the current token with 'keyhole cluster join-token'"
+        "the manager at {addr} does not match the join token: its root CA has a different digest; \
+         check the address, or get the current token with 'keyhole cluster join-token node'"
     )]
     WrongCluster { addr: String },
     /// The manager cannot be reached, or cannot prove its identity.
@@ -51,8 +52,9 @@ pub enum JoinError {
     #[error("the request to the manager at {addr} failed: {reason}")]
     Failed { addr: String, reason: String },
     #[error(
-        "this machine's clock is outside the validity of the node's new certificate ({not_before} to {not_after}, \
-         now {now}, in seconds since 1970): set the clock of this machine or of the manager"
+        "this machine's clock is outside the validity period of the node's new certificate \
+         ({not_before} to {not_after}, now {now}, in Unix time): correct the clock of this \
+         machine or of the manager"
     )]
     Clock { not_before: u64, not_after: u64, now: u64 },
     #[error(

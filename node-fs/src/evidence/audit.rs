@@ -43,7 +43,10 @@ const REPORT_INTERVAL: Duration = Duration::from_secs(3600);
 
 /// The audit log cannot be written in this data directory.
 #[derive(Debug, thiserror::Error)]
-#[error("cannot keep the audit in {}: {source}; check the data folder and its disk", .path.display())]
+#[error(
+    "cannot write the audit log in {}: {source}; check the data directory and its disk",
+    .path.display()
+)]
 pub struct AuditError {
     path: PathBuf,
     source: io::Error,
@@ -220,7 +223,10 @@ impl Audit {
     /// lines are dropped and counted.
     pub fn resume(data_dir: &Path, node: AuditedNode) -> Result<Self, AuditError> {
         Self::start(data_dir, node.clone()).or_else(|error| {
-            tracing::error!(%error, "opens of files are not audited");
+            tracing::error!(
+                %error,
+                "cannot start the audit log; reads of secrets are not recorded"
+            );
             Self::write_to(data_dir.join("audit"), node, None)
         })
     }

@@ -144,7 +144,11 @@ impl JournaledReaders {
         });
         self.end = written.as_ref().ok().copied();
         if let Err(error) = written {
-            tracing::error!(%error, "the next worker would not know who has read what");
+            tracing::error!(
+                %error,
+                "cannot save which processes have read which secrets; a worker restart would lose \
+                 this record"
+            );
             // Shrinking a memfd needs no memory, so it does not fail.
             let _emptied = self.memory.set_len(0);
         }

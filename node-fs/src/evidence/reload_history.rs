@@ -65,7 +65,7 @@ impl ReloadHistory {
                     let _best_effort = std::fs::remove_file(&path);
                 }
                 (Some(task), Err(error)) => {
-                    tracing::warn!(%task, error, "cannot read which versions its program knows");
+                    tracing::warn!(%task, error, "cannot read the task's reload history");
                 }
             }
         }
@@ -152,7 +152,10 @@ impl ReloadHistory {
         self.entries.lock().retain(|task, _| {
             let stays = keep(*task);
             if !stays && let Err(error) = std::fs::remove_file(self.dir.join(task.as_str())) {
-                tracing::debug!(%task, %error, "the file of an ended task stays");
+                tracing::debug!(
+                    %task, %error,
+                    "cannot remove the reload history of a stopped task"
+                );
             }
             stays
         });
@@ -161,7 +164,11 @@ impl ReloadHistory {
     /// Writes the file of a task. It need not survive a power failure, because no program does.
     fn write(&self, task: TaskId, entry: &Entry) {
         if let Err(error) = self.try_write(task, entry) {
-            tracing::warn!(%task, %error, "cannot write which versions its program knows: it may be told twice after a restart of the node");
+            tracing::warn!(
+                %task, %error,
+                "cannot save the task's reload history; its program may be notified again after \
+                 the node restarts"
+            );
         }
     }
 

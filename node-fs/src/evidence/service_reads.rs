@@ -134,7 +134,11 @@ impl ServiceReads {
         match self.file.save(&table) {
             Ok(()) => *saved = table,
             Err(error) => {
-                tracing::warn!(%error, "the next worker would not know which services may have copied a secret")
+                tracing::warn!(
+                    %error,
+                    "cannot save which services have read which versions; a worker restart would \
+                     lose this record"
+                )
             }
         }
     }

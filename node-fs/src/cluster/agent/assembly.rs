@@ -28,9 +28,9 @@ pub enum StreamError {
         "the manager offers revision {offered}, but this node has already seen {seen}: it accepts no older revision"
     )]
     OlderRevision { offered: Revision, seen: Revision },
-    #[error("the manager sent a part of revision {found} within the change to {expected}")]
+    #[error("the manager sent a chunk of revision {found} in the middle of revision {expected}")]
     Mixed { found: Revision, expected: Revision },
-    #[error("the stream's key {0}")]
+    #[error("the key of the assignment stream {0}")]
     Key(&'static str),
     #[error("cannot decrypt secret {} version {}: {source}", key.secret, key.version)]
     Seal { key: ValueKey, source: SealError },
@@ -142,8 +142,8 @@ impl ChangeAssembly {
                 Ok(())
             }
             (Some(_), true) => Ok(()),
-            (None, true) => Err(StreamError::Key("is missing in the first part")),
-            (Some(_), false) => Err(StreamError::Key("came twice")),
+            (None, true) => Err(StreamError::Key("is missing from the first chunk")),
+            (Some(_), false) => Err(StreamError::Key("was sent twice")),
         }
     }
 
@@ -159,7 +159,7 @@ impl ChangeAssembly {
             .number(revision.incarnation)
             .number(revision.index);
         let opener =
-            self.opener.as_mut().ok_or(StreamError::Key("is missing in the first part"))?;
+            self.opener.as_mut().ok_or(StreamError::Key("is missing from the first chunk"))?;
         opener.open(&aad, ciphertext).map_err(|source| StreamError::Seal { key, source })
     }
 

@@ -266,7 +266,10 @@ impl Agent {
                         self.on_stream_open(&link.addr);
                     }
                     Err(error) if error.is_removal() => return Err(error),
-                    Err(error) => tracing::debug!(%error, "no other stream yet"),
+                    Err(error) => tracing::debug!(
+                        %error,
+                        "cannot open a replacement assignment stream yet"
+                    ),
                 }
             }
         }
@@ -328,7 +331,10 @@ impl Agent {
         let chunks = timeout(limit, client.assignments(request))
             .await
             .unwrap_or_else(|_elapsed| {
-                let message = format!("the manager opened no stream in {} s", limit.as_secs());
+                let message = format!(
+                    "the manager did not open the assignment stream within {} s",
+                    limit.as_secs()
+                );
                 Err(Status::unavailable(message))
             })
             .map_err(|status| status_error(&addr, &status))?
@@ -363,8 +369,8 @@ impl Agent {
         }
         if !chunk.hostname.is_empty() && chunk.hostname != self.hostname {
             let hostname_warning = format!(
-                "this machine is called {}, but the cluster and its constraints still know it as {}; to change \
-                 that, join it again",
+                "this machine's hostname is {}, but the cluster and its constraints still know it \
+                 as {}; to use the new name, join the cluster again",
                 self.hostname, chunk.hostname
             );
             tracing::warn!("{hostname_warning}");
@@ -448,7 +454,10 @@ impl Agent {
     /// Revokes the secrets of a task that the managers refuse. Its processes keep running, and it
     /// stays listed with the reason.
     pub(super) fn drop_task(&self, task: keyhole_domain::TaskId, reason: String) {
-        tracing::error!(%task, reason, "the task no longer belongs to the cluster: it sees no secrets now");
+        tracing::error!(
+            %task, reason,
+            "the task no longer belongs to the cluster, and has lost access to its secrets"
+        );
         self.updater.refuse(task, reason);
     }
 
@@ -484,7 +493,7 @@ fn open_answers(mut client: Client) -> mpsc::Sender<v1::ReadsAnswer> {
             () = forward => {}
             // An older manager sends no polls, and refuses this call.
             ended = client.tell_reads(ReceiverStream::new(sent)) => {
-                tracing::debug!(?ended, "the stream of answers has ended");
+                tracing::debug!(?ended, "the stream of reader reports was closed");
             }
         }
     });
@@ -573,7 +582,10 @@ async fn report_revision(mut client: Client, stream: u64, revision: Revision) ->
     match timeout(CALL_TIMEOUT, client.report(request)).await {
         Ok(Ok(_)) => FinishedCall::Reported { stream, revision: Some(revision) },
         Ok(Err(status)) => {
-            tracing::debug!(%revision, message = status.message(), "a report was not taken");
+            tracing::debug!(
+                %revision, message = status.message(),
+                "the manager did not accept a status report"
+            );
             tokio::time::sleep(RETRY_DELAY).await;
             FinishedCall::Reported { stream, revision: None }
         }

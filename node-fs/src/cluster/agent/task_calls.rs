@@ -17,8 +17,8 @@ use super::{ClaimError, PodToken, Request};
 use crate::memory::registry::{LiveTasks, Task};
 
 /// Why a task loses its files if the managers do not know its service.
-const NO_SERVICE: &str = "its service does not exist (any more); to use a new one with the same name, restart the \
-                          container or the unit";
+const NO_SERVICE: &str = "its service does not exist; if the service was recreated with the same \
+     name, restart the container or the unit";
 
 /// The result of a call.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -222,7 +222,10 @@ impl PendingTaskCalls {
             }
             CallResult::End(task, answer) => {
                 if let CallOutcome::Refused(reason) | CallOutcome::NotFound(reason) = answer {
-                    tracing::warn!(%task, reason, "the managers did not record a task's end");
+                    tracing::warn!(
+                        %task, reason,
+                        "the managers did not record that a task has stopped"
+                    );
                 }
                 self.ends.remove(&task);
                 self.reported_ends.insert(task, self.claimed.remove(&task).unwrap_or_default());

@@ -92,7 +92,7 @@ impl CertificateRenewal {
                         // soon.
                         Err(_too_old) => CHECK_INTERVAL,
                     };
-                    tracing::warn!(%error, "cannot renew the node's certificate; trying again");
+                    tracing::warn!(%error, "cannot renew the node's certificate; retrying");
                     tokio::time::sleep(pause).await;
                 }
             }

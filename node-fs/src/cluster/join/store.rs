@@ -23,11 +23,13 @@ pub enum StoreError {
     #[error("cannot {doing} {}: {source}", .path.display())]
     File { doing: &'static str, path: PathBuf, source: io::Error },
     #[error(
-        "{} may be read by others (mode {mode:04o}, owner {uid}): its key is not secret any more; remove it and join again with a token", .path.display()
+        "{} is accessible to other users (mode {mode:04o}, owner {uid}), so the node's private \
+         key may have leaked: remove the file and join again with a token", .path.display()
     )]
     Exposed { path: PathBuf, mode: u32, uid: u32 },
     #[error(
-        "{} is of format {found}, and this keyhole knows format {FORMAT} only: start the version that wrote it, or remove the file and join again with a token", .path.display()
+        "{} has format {found}, but this version of Keyhole supports only format {FORMAT}: start \
+         the version that wrote it, or remove the file and join again with a token", .path.display()
     )]
     NewerFormat { path: PathBuf, found: u32 },
     #[error("{} is damaged ({reason}): restore it, or remove it and join again with a token", .path.display())]
@@ -65,10 +67,10 @@ impl IdentityStore {
             .recursive(true)
             .mode(0o700)
             .create(data_dir)
-            .map_err(io_error("create the data folder"))?;
+            .map_err(io_error("create the data directory"))?;
         let permissions = std::fs::Permissions::from_mode(0o700);
         std::fs::set_permissions(data_dir, permissions)
-            .map_err(io_error("protect the data folder"))?;
+            .map_err(io_error("set the permissions of the data directory"))?;
         Ok(Self::at(data_dir))
     }
 
@@ -88,7 +90,7 @@ impl IdentityStore {
             Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(None),
             file => file.map_err(io_error("open"))?,
         };
-        let metadata = file.metadata().map_err(io_error("look at"))?;
+        let metadata = file.metadata().map_err(io_error("read the metadata of"))?;
         let mode = metadata.mode() & 0o7777;
         let uid = metadata.uid();
         if mode & 0o077 != 0 || uid != rustix::process::geteuid().as_raw() {
@@ -104,7 +106,7 @@ impl IdentityStore {
             v1::NodeIdentity::decode(bytes).map_err(|error| self.damaged(error.to_string()))?;
         match stored.format {
             FORMAT => {}
-            0 => return Err(self.damaged("it has no format".to_owned())),
+            0 => return Err(self.damaged("it has no format version".to_owned())),
             found => return Err(StoreError::NewerFormat { path: self.path.clone(), found }),
         }
         // The files of earlier builds have no digest.

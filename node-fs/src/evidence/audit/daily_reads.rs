@@ -189,7 +189,11 @@ impl DailyReads {
             self.file.save(&UnreportedReads(bytes))
         };
         if let Err(error) = saved {
-            tracing::warn!(%error, "the next worker would not report the reads that wait for a manager");
+            tracing::warn!(
+                %error,
+                "cannot save the reads that are not yet reported to a manager; a worker restart \
+                 would lose them"
+            );
         }
     }
 }

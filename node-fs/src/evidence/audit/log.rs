@@ -101,7 +101,7 @@ impl AuditLog {
         if let Err(error) = result
             && !self.failing
         {
-            tracing::error!(%error, folder = %self.dir.display(), "cannot write the audit of opens");
+            tracing::error!(%error, folder = %self.dir.display(), "cannot write the audit log");
         }
         self.failing = has_failed;
         !has_failed
@@ -234,7 +234,10 @@ impl AuditLog {
         let at_path = fs::metadata(path(&self.dir, 0)).map(file_id).ok();
         if at_path != Some(file_id(self.file.metadata()?)) {
             let dir = self.dir.display();
-            tracing::error!(folder = %dir, "the audit's file was moved or removed; the audit continues in a new file");
+            tracing::error!(
+                folder = %dir,
+                "the audit log was moved or removed; continuing in a new file"
+            );
             self.next_file()?;
         }
         Ok(())

@@ -134,7 +134,11 @@ impl CrashWatcher {
             saved.running.is_empty() && saved.ends.is_empty() && self.lost_at().is_none();
         let written = if is_empty { file.remove() } else { file.save(&saved) };
         if let Err(error) = written {
-            tracing::warn!(%error, "the next worker would not know which programs have ended of a version");
+            tracing::warn!(
+                %error,
+                "cannot save the record of crashes after a rotation; a worker restart would lose \
+                 it"
+            );
         }
     }
 }

@@ -109,7 +109,10 @@ impl ExitLog {
         };
         drop(table);
         if let Err(error) = StateFile::new(data_dir).save(&saved) {
-            tracing::warn!(%error, "the next worker would not know which programs have exited");
+            tracing::warn!(
+                %error,
+                "cannot save the record of program exits; a worker restart would lose it"
+            );
         }
     }
 }

@@ -70,9 +70,10 @@ impl WorkloadState {
         let (health, detail) = match self {
             Self::Unit(unit) => (unit_health(unit), unit.describe()),
             Self::Container(container) => container_health(container),
-            Self::Unresponsive => {
-                (ReplicaHealth::Unknown, "its engine or systemd does not answer".to_owned())
-            }
+            Self::Unresponsive => (
+                ReplicaHealth::Unknown,
+                "its container engine or systemd is not responding".to_owned(),
+            ),
             Self::Removed | Self::NoPlatform => (ReplicaHealth::Healthy, String::new()),
         };
         RunStatus {
@@ -143,7 +144,7 @@ fn container_health(container: &Container) -> (ReplicaHealth, String) {
         "unhealthy" => (ReplicaHealth::Unhealthy, "its health check fails"),
         _ => {
             if check.failing_streak > 0 {
-                (ReplicaHealth::Unknown, "its last health check has failed")
+                (ReplicaHealth::Unknown, "its last health check failed")
             } else {
                 (ReplicaHealth::Healthy, "")
             }
@@ -240,7 +241,10 @@ impl Platforms {
                 Err(error) if error.kind() == ErrorKind::NotFound => state = WorkloadState::Removed,
                 Err(error) if error.kind() == ErrorKind::ConnectionRefused => {}
                 Err(error) => {
-                    tracing::debug!(%error, socket = %socket.display(), "a container engine does not answer");
+                    tracing::debug!(
+                        %error, socket = %socket.display(),
+                        "a container engine is not responding"
+                    );
                     self.hung.insert(socket.clone());
                 }
             }

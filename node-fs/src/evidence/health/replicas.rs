@@ -242,7 +242,7 @@ fn idle_pod(task: &Task) -> Option<(Run, RunStatus)> {
         workload: Workload::Pod(task.pod()?.to_string()),
         is_ordered: false,
     };
-    let detail = Some("none of its containers with the volume runs".to_owned());
+    let detail = Some("none of its containers that mount the volume is running".to_owned());
     let status = RunStatus {
         health: ReplicaHealth::Starting,
         detail,

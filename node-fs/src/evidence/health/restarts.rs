@@ -63,7 +63,7 @@ impl RestartOrders {
             if let Some(Ok(Err(error))) =
                 order.thread.take_if(|thread| thread.is_finished()).map(JoinHandle::join)
             {
-                tracing::warn!(%error, "a restart for a new version has failed");
+                tracing::warn!(%error, "cannot restart a program for a new version");
                 order.error = Some(error.to_string());
             }
         }

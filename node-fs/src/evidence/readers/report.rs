@@ -220,7 +220,10 @@ impl<'a> ReportBuilder<'a> {
             if let Err(error) =
                 self.add_open_files(task, past, predates_mount, &mut members, &mut holders)
             {
-                tracing::warn!(task = %task.id, %error, "cannot see which files its processes have open");
+                tracing::warn!(
+                    task = %task.id, %error,
+                    "cannot list the open files of the task's processes"
+                );
                 members.is_complete = false;
             }
             for secret in &to_check {
@@ -457,7 +460,10 @@ pub(super) fn open_file_holders(
     let predates_mount = false;
     let result = builder.add_open_files(task, &past, predates_mount, members, &mut holders);
     if let Err(error) = result {
-        tracing::debug!(task = %task.id, %error, "cannot see which files its processes have open");
+        tracing::debug!(
+            task = %task.id, %error,
+            "cannot list the open files of the task's processes"
+        );
     }
     holders
 }
