@@ -214,7 +214,10 @@ impl Mounter {
         let directory = directory_name(task);
         self.forgetting.lock().insert(directory.clone());
         if let Err(error) = self.send_one(&Request::Forget { directory: directory.clone() }) {
-            tracing::warn!(%task, %error, "the files of an ended task stay in the kernel's memory");
+            tracing::warn!(
+                %task, %error,
+                "cannot drop a stopped task's files from the kernel's cache"
+            );
         }
         self.forgetting.lock().remove(&directory);
     }
@@ -265,11 +268,17 @@ impl Mounter {
             Ok(outcomes) => {
                 for (change, error) in batch.moves.iter().zip(outcomes) {
                     if let Some(error) = error {
-                        tracing::warn!(task = %change.task, path = %change.path, error, "watchers miss a change");
+                        tracing::warn!(
+                            task = %change.task, path = %change.path, error,
+                            "cannot notify file watchers of a change"
+                        );
                     }
                 }
             }
-            Err(error) => tracing::warn!(%error, "watchers miss a change of several files"),
+            Err(error) => tracing::warn!(
+                %error,
+                "cannot notify file watchers of a change to several files"
+            ),
         }
     }
 
@@ -314,7 +323,10 @@ impl Mounter {
         if let Err(error) =
             std::thread::Builder::new().name("reaper".to_owned()).spawn(move || child.wait())
         {
-            tracing::warn!(%error, "a dead process stays in the process table");
+            tracing::warn!(
+                %error,
+                "cannot start a thread to reap a child process, which will remain a zombie"
+            );
         }
     }
 

@@ -28,20 +28,23 @@ pub enum RequirementError {
     #[error("cannot open {}: {source}; in a container, give it the device (--device /dev/fuse) and CAP_SYS_ADMIN", .path.display())]
     FuseUnusable { path: PathBuf, source: io::Error },
     #[error(
-        "this node cannot tell to which cgroup a process belongs: it needs CAP_DAC_READ_SEARCH, which `docker run \
-         --privileged`, `privileged: true` in Kubernetes, or a systemd unit without CapabilityBoundingSet= gives it"
+        "this node cannot determine which cgroup a process belongs to, because it needs \
+         CAP_DAC_READ_SEARCH: start it with `docker run --privileged`, `privileged: true` in \
+         Kubernetes, or a systemd unit without CapabilityBoundingSet="
     )]
     NoIdentity,
     #[error(
-        "this node runs in a pid namespace of its own and cannot identify the processes of this machine: start it with \
-         `docker run --pid=host`, `hostPID: true` in Kubernetes, or a systemd unit without PrivatePIDs=; or give \
-         --own-namespaces if all its tasks run in the same container"
+        "this node runs in its own pid namespace and cannot identify the processes of this \
+         machine: start it with `docker run --pid=host`, `hostPID: true` in Kubernetes, or a \
+         systemd unit without PrivatePIDs=; or pass --own-namespaces if all its tasks run in the \
+         same container"
     )]
     PidNamespace,
     #[error(
-        "this node runs in a cgroup namespace of its own and cannot use the cgroups of this machine: start it with \
-         `docker run --cgroupns=host`, `privileged: true` in Kubernetes, or a systemd unit without \
-         ProtectControlGroups=; or give --own-namespaces if all its tasks run in the same container"
+        "this node runs in its own cgroup namespace and cannot use the cgroups of this machine: \
+         start it with `docker run --cgroupns=host`, `privileged: true` in Kubernetes, or a \
+         systemd unit without ProtectControlGroups=; or pass --own-namespaces if all its tasks \
+         run in the same container"
     )]
     CgroupNamespace,
     #[error("{} is not a character device: remove it and load the kernel module with \"modprobe fuse\"", .path.display())]

@@ -92,7 +92,7 @@ enum Event {
 
 /// The view updater is gone. This happens only during shutdown.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
-#[error("the node's worker is ending; try again")]
+#[error("the node's worker is shutting down; try again")]
 pub struct UpdaterGone;
 
 /// The assignment and the tasks that are shown now. Other components of the worker can wait until
@@ -388,7 +388,7 @@ impl ViewUpdater {
         self.storing = self.storing
             && self.registry.store_next().unwrap_or_else(|error| {
                 // The disk may still be full. This was logged when the task began.
-                tracing::debug!(%error, "a task is still not stored");
+                tracing::debug!(%error, "still cannot save a task to disk");
                 false
             });
         self.storing
@@ -446,7 +446,10 @@ impl ViewUpdater {
         match self.registry.add(task.clone()) {
             // Only the next start of the node needs the file.
             Err(error @ RegistryError::File { .. }) => {
-                tracing::warn!(task = %id, %error, "the task is stored as soon as that is possible");
+                tracing::warn!(
+                    task = %id, %error,
+                    "cannot save the task to disk; starting it anyway, and retrying"
+                );
                 self.registry.add_unstored(task);
                 Ok(())
             }
@@ -666,7 +669,7 @@ impl ViewUpdater {
         let refused = self.published_view.view().refusals().clone();
         for (task, refusal) in &refused {
             if self.refused.get(task) != Some(refusal) {
-                tracing::warn!(%task, %refusal, "the task sees no secrets");
+                tracing::warn!(%task, %refusal, "the task was rejected, and gets no secrets");
             }
         }
         self.refused = refused;

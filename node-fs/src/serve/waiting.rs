@@ -88,7 +88,10 @@ impl WaitingRequests {
             self.answer(&view);
             for task in self.held.lock().iter().map(|request| request.task) {
                 if logged.insert(task) {
-                    tracing::warn!(%task, why = pending_reason(), "processes wait for the files of their task");
+                    tracing::warn!(
+                        %task, why = pending_reason(),
+                        "processes are waiting for their task's secrets"
+                    );
                 }
             }
             if let Ok(changed) = timeout(SIGNAL_CHECK_INTERVAL, changes.next()).await {

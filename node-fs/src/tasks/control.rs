@@ -169,7 +169,7 @@ impl Control for ControlApi {
         let selector = match request.which {
             Some(Wire::Cgroup(path)) => CgroupSelector::Cgroup(path.into()),
             Some(Wire::Pid(pid)) => CgroupSelector::Process(pid),
-            None => return Err(Status::invalid_argument("give a cgroup's directory or a pid")),
+            None => return Err(Status::invalid_argument("specify a cgroup directory or a pid")),
         };
         let delegated = request.allow_delegated;
         let wait = files_timeout(request.wait_millis);
@@ -232,7 +232,8 @@ impl Control for ControlApi {
         _: Request<v1::ReloadRequest>,
     ) -> Result<Response<v1::ReloadReply>, Status> {
         let supervisor = rustix::process::getppid();
-        let supervisor = supervisor.ok_or_else(|| Status::unavailable("the node is ending"))?;
+        let supervisor =
+            supervisor.ok_or_else(|| Status::unavailable("the node is shutting down"))?;
         rustix::process::kill_process(supervisor, rustix::process::Signal::HUP)
             .map_err(|error| Status::internal(format!("cannot signal the supervisor: {error}")))?;
         Ok(Response::new(v1::ReloadReply {}))

@@ -34,7 +34,7 @@ pub async fn serve(
         let greeting = greeting.clone();
         async move {
             if let Err(error) = handle_connection(connection, &tasks, &greeting).await {
-                tracing::warn!(%error, "a unit was not answered");
+                tracing::warn!(%error, "cannot answer a systemd unit's credential request");
             }
         }
     })
@@ -59,7 +59,10 @@ async fn handle_connection(
     match tasks.add_unit(service.clone(), pid).await {
         Ok(()) => connection.write_all(greeting.as_bytes()).await,
         Err(error) => {
-            tracing::error!(unit, service, %error, "the unit does not start, because it would have no secrets");
+            tracing::error!(
+                unit, service, %error,
+                "refusing to let the unit start, because it would have no secrets"
+            );
             connection.write_all(&vec![b'\n'; OVERSIZED_CREDENTIAL_BYTES]).await
         }
     }

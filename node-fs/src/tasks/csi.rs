@@ -66,7 +66,7 @@ impl CsiDriver {
         work: impl Future<Output = Result<(), Status>> + Send + 'static,
     ) -> Reply<csi::Empty> {
         if !self.busy.lock().insert(target.clone()) {
-            return Err(Status::aborted("another request for this volume is under way"));
+            return Err(Status::aborted("another request for this volume is in progress"));
         }
         let busy = self.busy.clone();
         let work = tokio::spawn(async move {
@@ -99,7 +99,8 @@ impl CsiDriver {
         // one.
         if is_pod_running(pod.uid.clone()).await {
             return Err(Status::failed_precondition(format!(
-                "pod {pod} has lost its files with the data folder of its machine's node: delete the pod"
+                "pod {pod} has lost its files, because the Keyhole node on its machine lost its \
+                 data directory: delete the pod"
             )));
         }
         self.tasks.new_pod(service, target, pod, token).await.map_err(|error| match error {
@@ -195,7 +196,10 @@ impl registration::registration_server::Registration for CsiDriver {
         if plugin_registered {
             tracing::info!("the kubelet has registered this node");
         } else {
-            tracing::error!(error, "the kubelet refuses this node, so pods get no volumes");
+            tracing::error!(
+                error,
+                "the kubelet refused to register this node; pods cannot mount Keyhole volumes"
+            );
         }
         Ok(Response::new(registration::Empty {}))
     }

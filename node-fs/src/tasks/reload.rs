@@ -184,17 +184,29 @@ impl Reloader {
         let service = &task.service;
         match result {
             Ok(recipients) => {
-                tracing::info!(task = %id, service, %how, whom = recipients, "told a program of a new version");
+                tracing::info!(
+                    task = %id, service, %how, whom = recipients,
+                    "notified a program of a new version"
+                );
                 if timeout(READ_TIMEOUT, read).await.is_err() {
                     let waited = READ_TIMEOUT.as_secs();
-                    tracing::warn!(task = %id, service, %how, whom = recipients, waited, "the program was told of a new version, and has not read it");
+                    tracing::warn!(
+                        task = %id, service, %how, whom = recipients, waited,
+                        "the program was notified of a new version, but has not read it"
+                    );
                 }
             }
             Err(ReloadError::NoProcess) => {
-                tracing::debug!(task = %id, service, "no program runs that knows an old version");
+                tracing::debug!(
+                    task = %id, service,
+                    "nothing to reload: no running program uses an old version"
+                );
             }
             Err(error) => {
-                tracing::warn!(task = %id, service, %how, %error, "cannot tell a program of a new version");
+                tracing::warn!(
+                    task = %id, service, %how, %error,
+                    "cannot notify a program of a new version"
+                );
             }
         }
     }

@@ -175,7 +175,9 @@ impl Volumes {
         let tasks: Vec<TaskId> = self.store.lock().await.tasks(engine, name).collect();
         if !tasks.is_empty() {
             let used = tokio::task::spawn_blocking(mounted_in_containers).await;
-            let used = used.map_err(|_panicked| "cannot see which containers use it".to_owned())?;
+            let used = used.map_err(|_panicked| {
+                "cannot determine which containers use the volume".to_owned()
+            })?;
             if tasks.iter().any(|task| used.contains(task)) {
                 return Err(format!("volume {name} is in use: stop its containers first"));
             }
@@ -309,7 +311,7 @@ fn refusal(volume: &str, service: &str, error: &TaskError) -> String {
         return error.to_string();
     }
     format!(
-        "{error}: create it, or remove the volume and name its service with `-o service=NAME` (in Compose, \
+        "{error}: create the service, or recreate the volume with `-o service=NAME` (in Compose, \
          `driver_opts: {{service: NAME}}`)"
     )
 }

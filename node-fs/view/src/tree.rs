@@ -17,11 +17,14 @@ use crate::{Ino, ShownFile};
 /// Why a task sees nothing. The node logs the reason, and `keyhole task ls` shows it.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum TaskRefusal {
-    #[error("the manager refuses the task: {reason}")]
+    #[error("the manager rejected the task: {reason}")]
     ByManager { reason: String },
-    #[error("the assignment lists the task twice; this is a fault of the manager")]
+    #[error("the assignment lists the task twice; this is a bug in the manager")]
     ListedTwice,
-    #[error("the assignment has grant {} twice in the task; this is a fault of the manager", grant.0)]
+    #[error(
+        "the assignment lists grant {} twice for the task; this is a bug in the manager",
+        grant.0
+    )]
     GrantTwice { grant: GrantId },
     /// The targets of two files conflict. They are equal, or one file is where the other file needs
     /// a directory.
@@ -32,7 +35,8 @@ pub enum TaskRefusal {
     /// A file changed, but its inode number stayed the same. The kernel may still have pages and
     /// attributes of the old file in its cache.
     #[error(
-        "grant {} version {version} changed but kept its number; remove the grant and grant the secret again",
+        "the file of grant {} changed, but is still version {version}; remove the grant and grant \
+         the secret again",
         grant.0
     )]
     Changed { grant: GrantId, version: Version },

@@ -58,7 +58,7 @@ impl<'a> InnerMount<'a> {
     pub(super) fn attach(self) -> io::Result<()> {
         let at = &self.entry.mount_point;
         let Some(tree) = self.tree else {
-            return Err(io::Error::other(format!("the mount at {} is lost", at.display())));
+            return Err(io::Error::other(format!("cannot restore the mount at {}", at.display())));
         };
         rustix::mount::move_mount(tree, "", CWD, at, MoveMountFlags::MOVE_MOUNT_F_EMPTY_PATH)?;
         rustix::mount::mount_change(at, MountPropagationFlags::PRIVATE)?;

@@ -96,7 +96,9 @@ impl Process {
                 let result = match self.tree(directory)? {
                     Ok(tree) => self.in_namespace_of(*pid, || match keyhole_at(&mount_point)? {
                         Some(_) => cover(&mount_point, &tree),
-                        None => Err(io::Error::other("no node's mount is visible there")),
+                        None => Err(io::Error::other(
+                            "the node's mount is not visible in that mount namespace",
+                        )),
                     })?,
                     Err(error) => Err(error),
                 };
@@ -217,7 +219,7 @@ impl Process {
                 dead.inner.iter().filter_map(|mount| InnerMount::new(mount, dead.at, machine)),
             );
             if !has_files && !inner.iter().all(|mount| mount.has_mount_point(tree)) {
-                return Ok(Err(io::Error::other("the files of a task have not come yet")));
+                return Ok(Err(io::Error::other("the task's files have not arrived yet")));
             }
             let mapped_tree = dead.has_mapped_ids().then_some(tree);
             for tree in
@@ -291,7 +293,7 @@ impl Process {
         self.in_other_namespace(sys::unshare_mounts, || {
             let mount_point = node_mount.mount_point;
             if keyhole_at(&mount_point)?.is_none_or(|top| top.minor != node_mount.minor) {
-                return Err(io::Error::other("another mount covers that of the node"));
+                return Err(io::Error::other("another mount hides the node's mount"));
             }
             rustix::mount::mount_change(&mount_point, MountPropagationFlags::PRIVATE)?;
             Ok(ScratchNamespace { namespace: processes::own_namespace("mnt")?, mount_point })

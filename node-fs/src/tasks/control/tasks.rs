@@ -37,10 +37,11 @@ const ENGINE_TIMEOUT: Duration = Duration::from_secs(3);
 /// Why a task cannot be started, added or removed.
 #[derive(Debug, thiserror::Error)]
 pub enum TaskError {
-    #[error("{0:?} is not a name or id of a service")]
+    #[error("{0:?} is not a valid service name or id")]
     Service(String),
     #[error(
-        "no task {0:?} on this node: it is only the beginning of an id; give at least {SHORT_ID_LEN} characters of the id"
+        "no task {0:?} on this node: the id prefix is too short; use at least {SHORT_ID_LEN} \
+         characters of the id"
     )]
     ShortId(String),
     /// The cgroup may not become a task.
@@ -54,26 +55,27 @@ pub enum TaskError {
     Registry(#[from] RegistryError),
     #[error("there is no process {pid}")]
     NoProcess { pid: u32 },
-    #[error("process {pid} moved to another cgroup meanwhile; try again")]
+    #[error("process {pid} moved to another cgroup during the request; try again")]
     Moved { pid: u32 },
     #[error("{0}")]
     Refused(String),
     #[error("{0}")]
     UnknownService(String),
-    #[error("the task's files did not come within {} ms: {reason}", waited.as_millis())]
+    #[error("the task's files did not arrive within {} ms: {reason}", waited.as_millis())]
     TimedOut { waited: Duration, reason: String },
     #[error(
-        "the unit has the secrets of service {0} already, and cannot have those of another service, too: grant all its secrets to one service"
+        "the unit already has the secrets of service {0}, and a unit can use only one service: \
+         grant all its secrets to one service"
     )]
     SecondService(String),
-    #[error("the task keeps the directory that all processes share: {0}")]
+    #[error("cannot mount a private directory for the task, so it uses the shared mount: {0}")]
     Directory(std::io::Error),
     /// This worker is shutting down.
     #[error(transparent)]
     ShuttingDown(#[from] UpdaterGone),
-    #[error("the kernel gave no random bytes: {0}")]
+    #[error("cannot get random bytes from the kernel: {0}")]
     Random(#[from] getrandom::Error),
-    #[error("the task could not be made; the node's log says more")]
+    #[error("cannot create the task; see the node's log")]
     Failed,
 }
 
@@ -192,7 +194,7 @@ impl TaskControl {
             if let Err(error) = tasks.start(&task, OnTimeout::Fail(wait)).await {
                 tasks.roll_back(&task, &error).await;
                 if let Err(error) = cgroup.remove() {
-                    tracing::warn!(%error, "a cgroup is left behind");
+                    tracing::warn!(%error, "cannot remove the task's cgroup");
                 }
                 return Err(error);
             }
@@ -376,7 +378,7 @@ impl TaskControl {
     /// Ends the task of a volume.
     pub async fn end_volume(&self, task: TaskId, reason: &str) {
         if let Ok(Some(task)) = self.updater.end_task(task).await {
-            tracing::info!(task = %task.id, service = task.service, reason, "task ended");
+            tracing::info!(task = %task.id, service = task.service, reason, "task stopped");
             self.agent.end_task(task.id, reason);
             self.containers.forget(task.id);
         }
@@ -434,11 +436,11 @@ impl TaskControl {
         let status = self.agent.status();
         match (status.manager, status.last_error) {
             (Some(manager), _) => match status.claim_error {
-                Some(reason) => format!("the manager at {manager} answers: {reason}"),
+                Some(reason) => format!("the manager at {manager} replied: {reason}"),
                 None => format!("the manager at {manager} has not assigned the task yet"),
             },
-            (None, Some(error)) => format!("no manager in reach: {error}"),
-            (None, None) => "no manager in reach yet".to_owned(),
+            (None, Some(error)) => format!("no manager is reachable: {error}"),
+            (None, None) => "no manager is reachable yet".to_owned(),
         }
     }
 
@@ -483,7 +485,11 @@ impl TaskControl {
             }
             let has_started = self.updater.start_offline(task.id).await?;
             if has_started {
-                tracing::warn!(task = %task.id, "no manager is in reach: the task gets the files that its service had");
+                tracing::warn!(
+                    task = %task.id,
+                    "no manager is reachable: starting the task with the cached secrets of its \
+                     service"
+                );
                 // The registered task may know the id of its service by now.
                 let registered =
                     self.updater.tasks().get(&task.id).map(|registered| Task::clone(registered));
@@ -494,7 +500,7 @@ impl TaskControl {
     }
 
     async fn roll_back(&self, task: &Task, error: &TaskError) {
-        tracing::warn!(task = %task.id, service = task.service, %error, "the task is not started");
+        tracing::warn!(task = %task.id, service = task.service, %error, "cannot start the task");
         // This fails only during shutdown. If the node created a cgroup for this task, no process
         // has entered that cgroup. So the next worker soon ends the task.
         let _ended = self.updater.end_task(task.id).await;
@@ -529,7 +535,7 @@ impl TaskControl {
             CgroupEnd::Removed => "its cgroup was removed",
         };
         if let Ok(Some(_)) = self.updater.end_task(task.id).await {
-            tracing::info!(task = %task.id, service = task.service, reason, "task ended");
+            tracing::info!(task = %task.id, service = task.service, reason, "task stopped");
             self.agent.end_task(task.id, reason);
         }
         if let Some(cgroup) = task.cgroup()
@@ -537,7 +543,7 @@ impl TaskControl {
             && let Some(owned) = self.cgroups.reopen(&cgroup.path, cgroup.id)
             && let Err(error) = owned.remove()
         {
-            tracing::warn!(%error, "a task's cgroup is left behind");
+            tracing::warn!(%error, "cannot remove the task's cgroup");
         }
     }
 }
@@ -557,7 +563,11 @@ async fn repair_when_files_arrive(
     }
     let repair = move || mounter.repair(&updater.tasks(), true);
     if let Ok(Err(error)) = tokio::task::spawn_blocking(repair).await {
-        tracing::error!(%error, "some containers have no secrets until they are restarted");
+        tracing::error!(
+            %error,
+            "cannot repair the mounts of running containers; some containers have no secrets \
+             until they are restarted"
+        );
     }
 }
 

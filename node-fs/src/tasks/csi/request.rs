@@ -42,19 +42,24 @@ impl PodVolume {
             return Err("the volume's capability is missing or is not mount".to_owned());
         }
         let mut attributes = request.volume_context;
-        let service = attributes
-            .remove("service")
-            .ok_or("the volume names no service: write volumeAttributes: {service: NAME}")?;
+        let service = attributes.remove("service").ok_or(
+            "the volume does not specify a service: set volumeAttributes: {service: NAME}",
+        )?;
         if let Some(other) = attributes.keys().find(|key| !key.starts_with(KUBELET_PREFIX)) {
             return Err(format!(
-                "the volume has the attribute {other:?}, but Keyhole knows only service"
+                "unknown volume attribute {other:?}; the only supported attribute is \"service\""
             ));
         }
         let (pod, token) = pod_from_token(&attributes).ok_or_else(|| {
-            format!("the pod has no token for Keyhole: give the CSIDriver tokenRequests: [{{audience: {KUBERNETES_NAME}}}]")
+            format!(
+                "the pod has no token for Keyhole: in the CSIDriver, set tokenRequests: \
+                 [{{audience: {KUBERNETES_NAME}}}]"
+            )
         })?;
         if !target.iter().any(|dir| *dir == *pod.uid) {
-            return Err(format!("the token is of pod {pod}, and the volume is of another one"));
+            return Err(format!(
+                "the token belongs to pod {pod}, but the volume belongs to another pod"
+            ));
         }
         let service = service.replace(NAMESPACE, &pod.namespace);
         Ok(Self { service, target, pod, token })
@@ -72,7 +77,7 @@ pub(super) fn target(volume_id: &str, path: String) -> Result<PathBuf, String> {
     {
         return Ok(path);
     }
-    Err("the target is missing, or is no absolute path".to_owned())
+    Err("the target path is missing or is not absolute".to_owned())
 }
 
 fn pod_from_token(attributes: &BTreeMap<String, String>) -> Option<(Pod, PodToken)> {

@@ -29,7 +29,8 @@ pub(super) enum ReloadError {
     #[error("cannot signal process {pid}: {source}")]
     Signal { pid: u32, source: std::io::Error },
     #[error(
-        "the task is not in a unit of systemd, so there is nothing to reload: use --on-rotate signal:NAME"
+        "the task is not in a systemd unit, so there is nothing to reload: use --on-rotate \
+         signal:NAME"
     )]
     NoUnit,
     #[error("systemctl {verb} {unit}: {reason}")]

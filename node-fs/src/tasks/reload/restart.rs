@@ -87,9 +87,12 @@ impl Reloader {
         let reason = match restarted {
             Ok(Ok(())) => return self.history.set_stopped(service, None),
             Ok(Err(reason)) => reason,
-            Err(_) => "60 s after a restart, no successor had read the new version".to_owned(),
+            Err(_) => "no new process read the new version within 60 s of a restart".to_owned(),
         };
-        tracing::error!(task = %task.id, %service, why = reason, "the other tasks of this service are not restarted");
+        tracing::error!(
+            task = %task.id, %service, why = reason,
+            "rolling restart stopped: the other tasks of this service are not restarted"
+        );
         self.skip_remaining(service, reason);
 
         // Clear the reported failure once a successor reads after all, or the report expires.
@@ -108,7 +111,8 @@ impl Reloader {
     fn skip_remaining(&self, service: &ServiceName, reason: String) {
         let remaining = self.queues.lock().get_mut(service).map(std::mem::take).unwrap_or_default();
         for other in remaining.into_iter().filter_map(|id| self.assigned(id)) {
-            self.history.record_skipped(&other, Some("the restart of another one has failed"));
+            self.history
+                .record_skipped(&other, Some("another task of the service failed to restart"));
         }
         self.history.set_stopped(service, Some(reason));
     }
@@ -146,7 +150,7 @@ impl Reloader {
                 }
             }
         }
-        all_exited().await.map_err(|error| format!("cannot wait for the program's end: {error}"))
+        all_exited().await.map_err(|error| format!("cannot wait for the program to exit: {error}"))
     }
 
     /// Waits until the restarted task, or a new one of its service, has read the secret and has a

@@ -42,7 +42,11 @@ pub async fn announce_plugin(plugin: PathBuf) {
                 .unwrap_or_else(|_elapsed| Err(io::ErrorKind::TimedOut.into()));
             let is_first = asked.insert(pid, result.is_ok()).is_none();
             if is_first && let Err(error) = result {
-                tracing::warn!(%error, pid, "a Docker engine does not list its volumes; until it does, a Swarm may start no service with secrets here");
+                tracing::warn!(
+                    %error, pid,
+                    "cannot list a Docker engine's volumes; until this succeeds, Swarm may not \
+                     schedule services with secrets on this machine"
+                );
             }
         }
         tokio::time::sleep(SEARCH_INTERVAL).await;

@@ -29,7 +29,10 @@ fn start_servers(servers: &mut Servers, sockets: Vec<UnixListener>, routes: &Rou
         let routes = routes.clone();
         servers.start(|shutdown| async move {
             if let Err(error) = serve_socket(socket, routes, shutdown).await {
-                tracing::error!(%error, "containers get no volumes");
+                tracing::error!(
+                    %error,
+                    "the volume plugin failed; containers cannot mount Keyhole volumes"
+                );
             }
         });
     }
@@ -50,7 +53,7 @@ async fn serve_socket(
         async move {
             let result = server.serve_connection(TokioIo::new(connection), routes).await;
             if let Err(error) = result {
-                tracing::debug!(%error, "a container engine was not answered");
+                tracing::debug!(%error, "cannot answer a container engine's request");
             }
         }
     })

@@ -195,7 +195,11 @@ impl VolumeStore {
         if let Err(error) = &written {
             if !self.is_dirty {
                 let path = self.path.display();
-                tracing::warn!(%error, %path, "cannot write the list of volumes, which the next start of this node needs; trying again until it works");
+                tracing::warn!(
+                    %error, %path,
+                    "cannot write the list of volumes, which the node needs at its next start; \
+                     retrying"
+                );
             }
             self.save_failed.notify_one();
         }

@@ -31,23 +31,25 @@ pub struct Adoption<'a> {
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum AdoptError {
     #[error(
-        "the root cgroup holds every process that has no cgroup of its own, on some hosts all of them; \
-         start the workload with `keyhole run`, or move it into a cgroup and add that"
+        "the root cgroup cannot be a task, because it contains every process that is in no other \
+         cgroup; start the workload with `keyhole run`, or move it into its own cgroup and add \
+         that cgroup"
     )]
     Root,
     #[error(
-        "{cgroup} holds the node's own processes (in {node}); add a cgroup that has only the workload, \
-         or start it with `keyhole run`"
+        "{cgroup} contains the node's own processes (in {node}); add a cgroup that contains only \
+         the workload, or start the workload with `keyhole run`"
     )]
     HoldsNode { cgroup: CgroupPath, node: CgroupPath },
     /// The cgroup contains the processes of a container runtime, so every container of this runtime
     /// could read the secrets.
-    #[error("{cgroup} holds {runtime} itself (in {at}); add the cgroup of one of its workloads")]
+    #[error("{cgroup} contains {runtime} itself (in {at}); add the cgroup of one of its workloads")]
     HoldsRuntime { cgroup: CgroupPath, runtime: String, at: CgroupPath },
     #[error("{cgroup} is already task {task}; run `keyhole task rm {task}` first")]
     IsTask { cgroup: CgroupPath, task: TaskId },
     #[error(
-        "{cgroup} holds task {task} (in {at}); add a cgroup beside it, or run `keyhole task rm {task}` first"
+        "{cgroup} contains task {task} (in {at}); add a different cgroup, or run `keyhole task rm \
+         {task}` first"
     )]
     HoldsTask { cgroup: CgroupPath, task: TaskId, at: CgroupPath },
     #[error(
@@ -136,8 +138,8 @@ mod tests {
             ("/system.slice/keyhole-node.service", "node's own", "keyhole run"),
             ("/system.slice/docker.service", "docker itself", "one of its workloads"),
             ("/apps/web/one", "already", "task rm"),
-            ("/apps/web", "holds task", "task rm"),
-            ("/apps", "holds task", "beside it"),
+            ("/apps/web", "contains task", "task rm"),
+            ("/apps", "contains task", "a different cgroup"),
             ("/user.slice/user-1000.slice/user@1000.service/app", "uid 1000", "--allow-delegated"),
         ] {
             let error = check(cgroup, false).unwrap_err().to_string();

@@ -57,7 +57,7 @@ pub enum IdentifyError {
     Monitor { component: String },
     #[error("{component:?} has no {wanted}")]
     BadId { component: String, wanted: &'static str },
-    #[error("{path} does not belong to a known runtime; give the path of the cgroup itself")]
+    #[error("{path} does not belong to a known runtime; specify the path of the cgroup instead")]
     Unknown { path: String },
 }
 

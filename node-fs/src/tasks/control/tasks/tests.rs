@@ -41,7 +41,7 @@ fn cgroups_that_hold_more_than_one_workload_are_refused() {
     for (path, reason) in [
         (root, "root cgroup"),
         (one.location().to_owned(), "already"),
-        (scratch.path().to_owned(), "holds task"),
+        (scratch.path().to_owned(), "contains task"),
     ] {
         let error =
             try_adopt(&scratch, std::slice::from_ref(&one), &CgroupSelector::Cgroup(path), true);
