@@ -107,9 +107,9 @@ pub enum NodeError {
     Cgroups(#[from] CgroupError),
     #[error("cannot resolve {}: {source}", .path.display())]
     Path { path: PathBuf, source: io::Error },
-    #[error("cannot hand the settings to the worker: {0}")]
+    #[error("cannot pass the settings to the worker: {0}")]
     Settings(#[from] serde_json::Error),
-    #[error("cannot keep the node's mount: {0}")]
+    #[error("the process that preserves the node's mount across restarts failed: {0}")]
     Keeper(io::Error),
     /// The supervisor exited with an error.
     #[error(transparent)]

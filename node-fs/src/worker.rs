@@ -60,7 +60,7 @@ pub enum WorkerError {
     #[error("cannot protect this process's memory: {0}")]
     Harden(String),
     #[error(
-        "another node uses the data folder {}: stop that node, or choose another --data-dir", .path.display()
+        "another node uses the data directory {}: stop that node, or choose another --data-dir", .path.display()
     )]
     InUse { path: std::path::PathBuf },
     /// The node is not a member of a cluster, and cannot join one.

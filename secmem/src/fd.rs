@@ -32,7 +32,7 @@ pub enum SecretFdError {
     NotSecret { fd: RawFd },
     #[error("secret memory: {call}: {source}")]
     Io { call: &'static str, source: io::Error },
-    #[error("the kernel gave no random bytes: {0}")]
+    #[error("cannot get random bytes from the kernel: {0}")]
     Random(getrandom::Error),
 }
 
@@ -246,8 +246,10 @@ fn memfd_secret() -> io::Result<OwnedFd> {
 
 /// Creates a file on a new, detached ramfs, which is destroyed with the file. Needs CAP_SYS_ADMIN.
 fn detached_ramfs_file() -> Result<OwnedFd, SecretFdError> {
-    create_on_ramfs()
-        .map_err(|error| SecretFdError::Io { call: "make a file on a ramfs", source: error.into() })
+    create_on_ramfs().map_err(|error| SecretFdError::Io {
+        call: "create a file on a ramfs",
+        source: error.into(),
+    })
 }
 
 fn create_on_ramfs() -> rustix::io::Result<OwnedFd> {

@@ -9,12 +9,12 @@ use std::process;
 
 /// The kernel refused to forbid dumps of this process's memory.
 #[derive(Debug, thiserror::Error)]
-#[error("cannot forbid dumps of this process's memory (PR_SET_DUMPABLE): {0}")]
+#[error("cannot disable dumps of this process's memory (PR_SET_DUMPABLE): {0}")]
 pub struct DumpsError(io::Error);
 
 /// The kernel refused to set the limit on core files.
 #[derive(Debug, thiserror::Error)]
-#[error("cannot forbid core files (RLIMIT_CORE): {0}")]
+#[error("cannot disable core dumps (RLIMIT_CORE): {0}")]
 pub struct CoresError(io::Error);
 
 /// A panic inside [`catch_panic`]. Its message is dropped, because it could contain a secret value.
@@ -97,7 +97,7 @@ fn format_location(location: Option<&Location<'_>>) -> String {
                 file.split_once("/registry/src/").and_then(|(_, rest)| rest.split_once('/'));
             format!("{}:{}", in_crate.map_or(file, |(_, file)| file), location.line())
         }
-        None => "an unknown place".to_owned(),
+        None => "an unknown location".to_owned(),
     }
 }
 

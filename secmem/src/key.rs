@@ -60,14 +60,14 @@ impl Key32 {
     pub fn expose(&self) -> &[u8; 32] {
         match self.mapping.as_slice().first_chunk() {
             Some(key) => key,
-            None => unreachable!("a mapping is a page at least"),
+            None => unreachable!("a mapping is at least one page long"),
         }
     }
 
     fn expose_mut(&mut self) -> &mut [u8; 32] {
         match self.mapping.as_mut_slice().first_chunk_mut() {
             Some(key) => key,
-            None => unreachable!("a mapping is a page at least"),
+            None => unreachable!("a mapping is at least one page long"),
         }
     }
 

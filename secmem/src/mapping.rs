@@ -29,7 +29,7 @@ pub enum LockError {
         "cannot lock {len} bytes in memory: {source}; raise RLIMIT_MEMLOCK (`ulimit -l`, LimitMEMLOCK= in a unit)"
     )]
     Lock { len: usize, source: io::Error },
-    #[error("the kernel gave no random bytes: {0}")]
+    #[error("cannot get random bytes from the kernel: {0}")]
     Random(getrandom::Error),
 }
 

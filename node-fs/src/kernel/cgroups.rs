@@ -38,9 +38,12 @@ pub enum CgroupError {
         "no cgroup v2 hierarchy is mounted: boot with systemd.unified_cgroup_hierarchy=1, or mount one with \"mount -t cgroup2 none /sys/fs/cgroup/unified\""
     )]
     NoHierarchy,
-    #[error("{} is not a cgroup of the hierarchy at {}: give a directory below it", .path.display(), .root.display())]
+    #[error(
+        "{} is not a cgroup of the hierarchy at {}: specify a directory inside that hierarchy",
+        .path.display(), .root.display()
+    )]
     NotACgroup { path: PathBuf, root: PathBuf },
-    #[error("{name:?} cannot name a cgroup: use a path of plain directory names")]
+    #[error("invalid cgroup name {name:?}: use a path of plain directory names")]
     BadName { name: PathBuf },
     #[error("cannot watch the task's cgroup: the limit {limit} is reached; raise it")]
     WatchLimit { limit: &'static str },

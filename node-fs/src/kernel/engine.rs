@@ -172,7 +172,9 @@ pub fn call(socket: &Path, request: &str, timeout: Duration) -> io::Result<Strin
         Some(404) => Err(io::ErrorKind::NotFound.into()),
         _ => {
             let refusal: serde_json::Value = serde_json::from_str(body).unwrap_or_default();
-            Err(io::Error::other(refusal["message"].as_str().unwrap_or("the engine refuses")))
+            Err(io::Error::other(
+                refusal["message"].as_str().unwrap_or("the container engine refused the request"),
+            ))
         }
     }
 }

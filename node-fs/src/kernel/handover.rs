@@ -73,7 +73,7 @@ pub fn adopt<F: Filesystem>(
         SocketFlags::CLOEXEC,
         None,
     )
-    .map_err(HandoverError::at("make the handshake sockets"))?;
+    .map_err(HandoverError::at("create the handshake sockets"))?;
     rustix::net::send(&ours, init, SendFlags::empty())
         .map_err(HandoverError::at("pass FUSE_INIT to the session"))?;
 
@@ -89,13 +89,13 @@ pub fn adopt<F: Filesystem>(
     answer_init(device.as_fd(), reply.get(..length).unwrap_or_default())
         .map_err(HandoverError::at("answer FUSE_INIT"))?;
     sys::replace_fd(device.as_fd(), session.as_fd())
-        .map_err(HandoverError::at("put the connection into the session"))?;
+        .map_err(HandoverError::at("attach the connection to the session"))?;
     let resends = request_resend(device.as_fd())
         .map_err(HandoverError::at("ask the kernel to resend requests"))?;
     if !resends {
         clone_device(device.as_fd())
             .and_then(|own| sys::replace_fd(own.as_fd(), session.as_fd()))
-            .map_err(HandoverError::at("open the connection again"))?;
+            .map_err(HandoverError::at("reopen the connection"))?;
     }
     Ok(FuseSession { session, resends })
 }

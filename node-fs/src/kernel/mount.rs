@@ -38,16 +38,20 @@ pub enum MountError {
     Occupied { path: PathBuf, fs_type: String },
     #[error("another Keyhole node serves {}: stop it or choose another --mount", .path.display())]
     Served { path: PathBuf },
-    #[error("{} is not empty: move its files away or choose another --mount", .path.display())]
+    #[error("{} is not empty: move its files elsewhere or choose another --mount", .path.display())]
     NotEmpty { path: PathBuf },
-    #[error("{} is {what}, not a directory: give the path of a directory as --mount", .path.display())]
+    #[error("{} is {what}, not a directory: pass a directory to --mount", .path.display())]
     NotADirectory { path: PathBuf, what: &'static str },
-    #[error("{} lies inside the Keyhole mount {}: choose another --mount", .path.display(), .outer.display())]
+    #[error(
+        "{} is inside the Keyhole mount {}: choose another --mount",
+        .path.display(), .outer.display()
+    )]
     Inside { path: PathBuf, outer: PathBuf },
     #[error(
-        "only this node sees its mount on {}, because it runs in a mount namespace of its own: start it with `docker run \
-         -v {}:{}:rshared`, `mountPropagation: Bidirectional` in Kubernetes, or a systemd unit without PrivateTmp=, \
-         ProtectSystem= and the like; or give --own-namespaces if all its tasks run in the same container",
+        "other processes cannot see the mount on {}, because this node runs in its own mount \
+         namespace: start it with `docker run -v {}:{}:rshared`, `mountPropagation: \
+         Bidirectional` in Kubernetes, or a systemd unit without options such as PrivateTmp= and \
+         ProtectSystem=; or pass --own-namespaces if all its tasks run in the same container",
         .path.display(), parent(.path), parent(.path)
     )]
     Hidden { path: PathBuf },
@@ -198,7 +202,7 @@ impl Superblock {
             | MountAttrFlags::MOUNT_ATTR_NODEV
             | MountAttrFlags::MOUNT_ATTR_NOEXEC;
         let mount = rustix::mount::fsmount(&context, FsMountFlags::FSMOUNT_CLOEXEC, attributes)
-            .map_err(system_error("make the FUSE mount"))?;
+            .map_err(system_error("create the FUSE mount"))?;
         let init = read_init(&device)?;
         Ok(Self { device, mount, init })
     }
@@ -227,8 +231,7 @@ impl Superblock {
             MoveMountFlags::MOVE_MOUNT_F_EMPTY_PATH | MoveMountFlags::MOVE_MOUNT_T_EMPTY_PATH;
         rustix::mount::move_mount(&self.mount, "", &top, "", flags)
             .map_err(system_error(describe("mount on", &path)))?;
-        let id = mountinfo::mount_id_of(&self.mount)
-            .map_err(io_error("read the number of the mount"))?;
+        let id = mountinfo::mount_id_of(&self.mount).map_err(io_error("read the mount id"))?;
         let connection = mountinfo::read()
             .map_err(io_error("read /proc/self/mountinfo"))?
             .iter()
@@ -274,8 +277,8 @@ impl AttachedMount {
 
     /// Checks that the machine's first process sees the mount.
     pub(crate) fn check_visible(&self) -> Result<(), MountError> {
-        let table = std::fs::read("/proc/1/mountinfo")
-            .map_err(io_error("read the mounts of the machine's first process"))?;
+        let table =
+            std::fs::read("/proc/1/mountinfo").map_err(io_error("read /proc/1/mountinfo"))?;
         let ours =
             |entry: &MountEntry| entry.fs_type == FS_TYPE && Some(entry.minor) == self.connection;
         if mountinfo::parse(&table).iter().any(ours) {
@@ -303,8 +306,7 @@ impl AttachedMount {
     /// Detaches this mount, even if it was moved to another path. Also detaches everything that is
     /// mounted on top of it. Processes that already use the mount can continue until they leave.
     pub fn detach(&self) -> Result<(), MountError> {
-        let id = mountinfo::mount_id_of(&self.mount)
-            .map_err(io_error("read the number of the mount"))?;
+        let id = mountinfo::mount_id_of(&self.mount).map_err(io_error("read the mount id"))?;
         // Use the descriptor of the mount, not its path. In this way, only this mount and the
         // mounts on top of it can be detached. Each call detaches the top mount.
         let link = format!("/proc/self/fd/{}", self.mount.as_raw_fd());
@@ -382,7 +384,7 @@ fn configure(context: &OwnedFd, device: &OwnedFd, id: &str) -> Result<(), MountE
         rustix::mount::fsconfig_set_flag(context, key)
             .map_err(system_error(format!("set the mount option {key}")))?;
     }
-    rustix::mount::fsconfig_create(context).map_err(system_error("make the FUSE superblock"))
+    rustix::mount::fsconfig_create(context).map_err(system_error("create the FUSE superblock"))
 }
 
 fn read_init(device: &OwnedFd) -> Result<Vec<u8>, MountError> {

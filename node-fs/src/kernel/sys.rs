@@ -192,7 +192,7 @@ impl SharedAtomics {
     pub fn map(memfd: impl AsFd, length: usize) -> io::Result<Self> {
         // A mapping of a file that gets shorter would raise SIGBUS.
         if !rustix::fs::fcntl_get_seals(&memfd)?.contains(SealFlags::SHRINK) {
-            return Err(io::Error::other("it could shrink while it is mapped"));
+            return Err(io::Error::other("the memfd is not sealed against shrinking"));
         }
         let size = usize::try_from(rustix::fs::fstat(&memfd)?.st_size).map_err(io::Error::other)?;
         let size = size.max(length * size_of::<AtomicU64>());

@@ -77,6 +77,6 @@ pub fn systemctl(arguments: &[&str]) -> io::Result<String> {
         return Ok(String::from_utf8_lossy(&done.stdout).into_owned());
     }
     Err(io::Error::other(
-        String::from_utf8_lossy(&done.stderr).lines().next().unwrap_or("systemctl has failed"),
+        String::from_utf8_lossy(&done.stderr).lines().next().unwrap_or("systemctl failed"),
     ))
 }

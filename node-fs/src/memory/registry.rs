@@ -31,10 +31,11 @@ const FORMAT: u32 = 1;
 /// Why the list of tasks could not be read or changed.
 #[derive(Debug, thiserror::Error)]
 pub enum RegistryError {
-    #[error("cannot {doing} {}: {}", .path.display(), explain(.source, "; check the data folder and its disk"))]
+    #[error("cannot {doing} {}: {}", .path.display(), explain(.source, "; check the data directory and its disk"))]
     File { doing: &'static str, path: PathBuf, source: io::Error },
     #[error(
-        "{} is of format {found}, and this keyhole knows format {FORMAT} only: start the version that wrote it, or remove the file and add its tasks again", .path.display()
+        "{} has format {found}, but this version of Keyhole supports only format {FORMAT}: start \
+         the version that wrote it, or remove the file and add its tasks again", .path.display()
     )]
     NewerFormat { path: PathBuf, found: u32 },
     /// The cgroup already belongs to a task. This can happen if two commands add the same cgroup at
@@ -43,7 +44,7 @@ pub enum RegistryError {
     Taken { path: PathBuf, task: TaskId },
     #[error("no task {prefix:?} on this node; `keyhole task ls` lists them")]
     Unknown { prefix: String },
-    #[error("{count} tasks begin with {prefix:?}; give more of the id")]
+    #[error("{count} tasks begin with {prefix:?}; use a longer prefix of the id")]
     Ambiguous { prefix: String, count: usize },
 }
 
@@ -285,7 +286,10 @@ impl TaskRegistry {
 
     fn restore_file(&mut self, stored: TaskFile, root: &CgroupRoot) {
         if stored.boot != self.boot {
-            tracing::info!(tasks = stored.tasks.len(), "the machine was rebooted: no task is left");
+            tracing::info!(
+                tasks = stored.tasks.len(),
+                "the machine was rebooted; discarding the tasks of the previous boot"
+            );
             return;
         }
         let service_id = stored.service_id;
@@ -391,7 +395,7 @@ impl TaskRegistry {
             }
         }
         if is_stored && let Err(error) = remove(&self.file(id)) {
-            tracing::error!(%error, "the file of an ended task stays");
+            tracing::error!(%error, "cannot remove the state file of a stopped task");
         }
         Some(task)
     }
@@ -495,7 +499,10 @@ fn load(path: &Path) -> Result<Option<TaskFile>, RegistryError> {
         Ok(stored) => format!("it has the unknown format {}", stored.format),
         Err(error) => error.to_string(),
     };
-    tracing::warn!(path = %path.display(), why = reason, "a file is damaged: its tasks are not restored");
+    tracing::warn!(
+        path = %path.display(), why = reason,
+        "a state file is damaged: its tasks are not restored"
+    );
     Ok(None)
 }
 

@@ -46,12 +46,14 @@ pub enum StateError {
     Memory { doing: &'static str, source: io::Error },
     /// This worker cannot read the format of the saved state, because a worker of another version
     /// saved it.
-    #[error("the last worker left its state in format {found}; this worker reads format {FORMAT}")]
+    #[error(
+        "the previous worker saved its state in format {found}; this worker reads format {FORMAT}"
+    )]
     Format { found: u64 },
     /// The state is damaged, or belongs to another run of the node.
     #[error(transparent)]
     Sealed(#[from] StateSealError),
-    #[error("the state that the last worker left is not valid: {reason}")]
+    #[error("the previous worker's state is invalid: {reason}")]
     Invalid { reason: String },
 }
 
@@ -316,7 +318,7 @@ fn load(
     file: &File,
     seal: &StateSeal,
 ) -> Result<Option<(u64, Vec<Extent>, SavedState)>, StateError> {
-    let length = file.metadata().map_err(io_error("look at"))?.len();
+    let length = file.metadata().map_err(io_error("read the size of"))?.len();
     if length < HEADER.length {
         return Ok(None);
     }
@@ -325,9 +327,9 @@ fn load(
     let Some(header) = Header::decode(&bytes)? else { return Ok(None) };
     let open = |extent: Extent, aad: &Aad, sealed: &RecordSeal| {
         if extent.offset.checked_add(extent.length).is_none_or(|end| end > length) {
-            return Err(StateError::Invalid { reason: "a part is outside the memory".to_owned() });
+            return Err(StateError::Invalid { reason: "a chunk is out of bounds".to_owned() });
         }
-        let too_long = |_| StateError::Invalid { reason: "a part is too long".to_owned() };
+        let too_long = |_| StateError::Invalid { reason: "a chunk is too long".to_owned() };
         let mut bytes = vec![0; usize::try_from(extent.length).map_err(too_long)?];
         file.read_exact_at(&mut bytes, extent.offset).map_err(io_error("read"))?;
         seal.open(sealed, aad, &mut bytes)?;

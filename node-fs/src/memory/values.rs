@@ -42,9 +42,9 @@ pub enum ValuesError {
     /// There is no locked memory.
     #[error(transparent)]
     Lock(#[from] LockError),
-    #[error("the kernel gave no random bytes: {0}")]
+    #[error("cannot get random bytes from the kernel: {0}")]
     Random(#[from] getrandom::Error),
-    #[error("cannot use the memory of sealed values: {0}")]
+    #[error("cannot access the memory that holds the encrypted values: {0}")]
     Memory(#[from] io::Error),
 }
 

@@ -69,10 +69,11 @@ pub enum InheritanceError {
     )]
     NoManifest { fd: RawFd, source: io::Error },
     #[error(
-        "the supervisor speaks handover format {found}, this worker format {FORMAT}: restart the node"
+        "the supervisor uses handover format {found}, but this worker uses format {FORMAT}: \
+         restart the node"
     )]
     Format { found: u32 },
-    #[error("the supervisor (pid {supervisor}) is gone: this worker ends")]
+    #[error("the supervisor (pid {supervisor}) is gone, so this worker is exiting")]
     Orphan { supervisor: u32 },
     #[error("the inherited descriptor '{what}' cannot be used: {source}")]
     Descriptor { what: &'static str, source: io::Error },

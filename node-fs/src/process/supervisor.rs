@@ -123,7 +123,7 @@ pub fn run(config: SupervisorConfig) -> Result<(), SupervisorError> {
     let keeper = inherited.take(KEEPER);
     if keeper.is_some() {
         rustix::process::set_parent_process_death_signal(Some(Signal::KILL))
-            .map_err(|error| system_error("follow the keeper")(error.into()))?;
+            .map_err(|error| system_error("set the parent-death signal")(error.into()))?;
     }
     let fd_store = StoredFdNames::new(inherited.names());
     let start = StartCommand::current().map_err(system_error("find the working directory"))?;
@@ -294,7 +294,7 @@ impl Supervisor {
                 let mut fds = self.named_fds();
                 fds.retain(|(name, _)| name != KEEPER);
                 fd_passing::send(keeper, &fds)
-                    .map_err(system_error("give the mount to the keeper"))?;
+                    .map_err(system_error("pass the mount to the keeper process"))?;
             }
         }
         if !self.has_served {
@@ -386,7 +386,7 @@ impl Supervisor {
             // The machine may be out of descriptors, memory or processes for a while. Readers then
             // wait until a later attempt works.
             let pause = self.throttle.after_death(Instant::now()).max(CHECK_INTERVAL);
-            tracing::error!(%error, "cannot start a worker; trying again");
+            tracing::error!(%error, "cannot start a worker; retrying");
             self.restart_at = Some(Instant::now() + pause);
         }
     }
@@ -395,13 +395,13 @@ impl Supervisor {
     /// that this process holds. If it cannot, the old one keeps running.
     fn upgrade(&mut self) {
         if let Err(error) = self.start.dry_run(&self.named_fds()) {
-            tracing::error!(%error, "the node goes on with the old program");
+            tracing::error!(%error, "reload failed; the node keeps running the old binary");
             return;
         }
-        tracing::info!(program = %self.start.program().display(), "replacing the node's program");
+        tracing::info!(program = %self.start.program().display(), "reloading the node's binary");
         self.stop_worker(Signal::TERM);
         let error = self.start.execute(&self.named_fds());
-        tracing::error!(%error, "the node goes on with the old program");
+        tracing::error!(%error, "reload failed; the node keeps running the old binary");
         self.restart_at = Some(Instant::now());
     }
 
@@ -415,7 +415,7 @@ impl Supervisor {
         // over.
         let is_kept = self.is_handing_over || (self.keeper.is_some() && result.is_err());
         if is_kept || (result.is_ok() && self.has_served && systemd::is_restarting()) {
-            tracing::info!("the next node continues: the mount stays");
+            tracing::info!("leaving the mount in place for the next node process");
             self.stop_worker(Signal::TERM);
             self.inherited_fds.keep_files();
             return result;
@@ -425,7 +425,10 @@ impl Supervisor {
         let detached = self.connection.detach();
         self.stop_worker(Signal::INT);
         if let Err(error) = self.inherited_fds.key.erase() {
-            tracing::warn!(%error, "the key of the node's memory may stay in free memory");
+            tracing::warn!(
+                %error,
+                "cannot erase the node's memory encryption key; it may remain in freed memory"
+            );
         }
         result.and(detached.map_err(Into::into))
     }

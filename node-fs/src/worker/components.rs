@@ -49,21 +49,30 @@ impl AsyncComponents {
         servers.start(|shutdown| async move {
             let served = credentials::serve(self.sockets.credentials, tasks, &mount, shutdown);
             if let Err(error) = served.await {
-                tracing::error!(%error, "systemd units get no secrets");
+                tracing::error!(
+                    %error,
+                    "cannot serve the credentials socket; systemd units get no secrets"
+                );
             }
         });
         if let Some(paths) = self.config.kubernetes.clone() {
             let driver = CsiDriver::new(self.tasks.clone(), self.config.hostname());
             servers.start(|shutdown| async move {
                 if let Err(error) = driver.serve(&paths.csi_socket, shutdown).await {
-                    tracing::error!(%error, "pods get no volumes");
+                    tracing::error!(
+                        %error,
+                        "the CSI driver failed; pods cannot mount Keyhole volumes"
+                    );
                 }
             });
         }
         let control = ControlApi::new(self.tasks.clone(), self.info);
         servers.start(|shutdown| async move {
             if let Err(error) = control.serve(self.sockets.control, shutdown).await {
-                tracing::error!(%error, "`keyhole run` and `keyhole task` do not work");
+                tracing::error!(
+                    %error,
+                    "the control socket failed; `keyhole run` and `keyhole task` do not work"
+                );
             }
         });
         tokio::spawn(exit_on_signal(
@@ -91,7 +100,10 @@ fn serve_volumes(
     let volumes = match Volumes::open(&config.data_dir, dir, tasks) {
         Ok(volumes) => volumes,
         Err(error) => {
-            tracing::error!(%error, "cannot read volumes.json: containers get no volumes");
+            tracing::error!(
+                %error,
+                "cannot read volumes.json; containers cannot mount Keyhole volumes"
+            );
             let refusal = "the node cannot read volumes.json; its log says why";
             socket::refuse(servers, sockets, refusal);
             return None;

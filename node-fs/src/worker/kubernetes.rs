@@ -28,9 +28,12 @@ pub(super) async fn rejoin_when_due(
         () = until_excluded(&paths, membership.cluster, &agent) => {}
         () = until_root_ca_differs(&paths, &membership, &agent) => {}
     }
-    tracing::warn!("this node is no longer a member of the cluster, and joins again");
+    tracing::warn!("this node is no longer a member of the cluster; joining again");
     if let Err(error) = discard_identity_and_stop(&identity) {
-        tracing::error!(%error, file = %identity.display(), "cannot give up the identity: remove it, and delete this pod");
+        tracing::error!(
+            %error, file = %identity.display(),
+            "cannot discard the node's identity: remove the file, and delete this pod"
+        );
     }
 }
 

@@ -47,7 +47,7 @@ pub(super) fn open_store(
 ) -> Result<IdentityStore, StoreError> {
     match IdentityStore::open(data_dir) {
         Err(error) if start_kind == StartKind::WorkerRestart => {
-            tracing::warn!(%error, "continuing with the data folder as it is");
+            tracing::warn!(%error, "cannot prepare the data directory; continuing anyway");
             Ok(IdentityStore::at(data_dir))
         }
         store => store,
@@ -67,7 +67,7 @@ pub(super) fn lock(data_dir: &Path) -> Result<std::fs::File, WorkerError> {
         .open(&path)
         // The disk may be read-only. A file that is open for reading can be locked too.
         .or_else(|error| std::fs::File::open(&path).map_err(|_| error))
-        .map_err(system_error("open the lock file of the data folder"))?;
+        .map_err(system_error("open the lock file of the data directory"))?;
     match rustix::fs::flock(&file, rustix::fs::FlockOperation::NonBlockingLockExclusive) {
         Ok(()) => Ok(file),
         Err(_) => Err(WorkerError::InUse { path: data_dir.to_owned() }),
@@ -131,7 +131,7 @@ async fn join_with_retries(
             Err(error) if error.is_transient() || config.kubernetes.is_some() => {
                 let reason = error.to_string();
                 if last_logged.as_ref() != Some(&reason) {
-                    tracing::warn!(%error, "waiting for a manager, to join the cluster");
+                    tracing::warn!(%error, "cannot join the cluster yet; waiting for a manager");
                     last_logged = Some(reason);
                 }
             }

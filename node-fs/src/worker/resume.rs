@@ -56,7 +56,7 @@ pub(super) fn view(
     callers: Arc<CallerResolver>,
 ) -> Result<ResumedView, WorkerError> {
     let loaded = memory.loaded.unwrap_or_else(|error| {
-        tracing::error!(%error, "starting without the state of the last worker");
+        tracing::error!(%error, "cannot load the previous worker's state; starting without it");
         None
     });
     // Somebody may have removed the identity, so that the node joins another cluster.

@@ -40,16 +40,18 @@ pub(super) async fn exit_on_signal(
     cleanup: Cleanup,
 ) {
     use tokio::signal::unix::{SignalKind, signal};
-    let (mut sigterm, mut sigint) = match (
-        signal(SignalKind::terminate()),
-        signal(SignalKind::interrupt()),
-    ) {
-        (Ok(sigterm), Ok(sigint)) => (sigterm, sigint),
-        (Err(error), _) | (_, Err(error)) => {
-            tracing::warn!(%error, "cannot wait for signals: they will end this worker at once");
-            return;
-        }
-    };
+    let (mut sigterm, mut sigint) =
+        match (signal(SignalKind::terminate()), signal(SignalKind::interrupt())) {
+            (Ok(sigterm), Ok(sigint)) => (sigterm, sigint),
+            (Err(error), _) | (_, Err(error)) => {
+                tracing::warn!(
+                    %error,
+                    "cannot install signal handlers; a signal will stop this worker without a \
+                     graceful shutdown"
+                );
+                return;
+            }
+        };
     let is_node_stopping = tokio::select! {
         _ = sigterm.recv() => false,
         _ = sigint.recv() => true,
@@ -57,7 +59,7 @@ pub(super) async fn exit_on_signal(
 
     // Finish the requests on the sockets, and make the last reports.
     if tokio::time::timeout(SOCKET_DRAIN_TIMEOUT, servers.shut_down()).await.is_err() {
-        tracing::warn!("a request was not answered in time");
+        tracing::warn!("timed out waiting for open requests during shutdown");
     }
     if is_node_stopping {
         if let Some(volumes) = volumes {
@@ -76,13 +78,20 @@ pub(super) async fn exit_on_signal(
     // Stop serving, and save what the next worker or node needs.
     let _paused = tasks.updater().published_view().pause();
     if is_node_stopping && let Err(error) = write_legacy_list(&data_dir, &tasks.updater().tasks()) {
-        tracing::warn!(%error, "running tasks lose their files if an older keyhole starts next");
+        tracing::warn!(
+            %error,
+            "cannot save the task list in the old format; running tasks would lose their secrets \
+             after a downgrade"
+        );
     }
     cleanup.meter.drain(FUSE_DRAIN_TIMEOUT);
     if is_node_stopping
         && let Err(error) = cleanup.readers.persist(&data_dir, cleanup.node.as_str())
     {
-        tracing::warn!(%error, "after the next start, it is not known what running tasks have read");
+        tracing::warn!(
+            %error,
+            "cannot save what running tasks have read; this will be unknown after the next start"
+        );
     }
     cleanup.audit.reads().save();
     cleanup.crash_watcher.save(&data_dir);

@@ -97,7 +97,8 @@ fn delegated(root: &CgroupRoot, id: CgroupId) -> Result<Vec<(CgroupPath, u32)>, 
     for ancestor in lineage.iter() {
         let Some(directory) = existing(root, root.path_of(*ancestor))? else { continue };
         let procs = directory.join("cgroup.procs");
-        let metadata = std::fs::metadata(&procs).map_err(CgroupError::system("look at", &procs))?;
+        let metadata = std::fs::metadata(&procs)
+            .map_err(CgroupError::system("read the metadata of", &procs))?;
         if let Some(uid) = non_root_writer(metadata.uid(), metadata.gid(), metadata.mode()) {
             delegated.push((root.cgroup_of(&directory)?, uid));
         }

@@ -132,7 +132,7 @@ async fn wait_for_end(
         match open() {
             Ok(watch) => return watch.ended(age).await,
             Err(error) if error.is_gone() => return CgroupEnd::Removed,
-            Err(error) => tracing::error!(%error, "cannot watch a task's cgroup; trying again"),
+            Err(error) => tracing::error!(%error, "cannot watch a task's cgroup; retrying"),
         }
         tokio::time::sleep(RETRY_DELAY).await;
     }
@@ -246,7 +246,10 @@ impl CgroupWatch {
                 match self.read_events() {
                     Ok(events) => break events,
                     Err(error) if error.is_gone() => return CgroupEnd::Removed,
-                    Err(error) => tracing::error!(%error, "cannot look at a task's cgroup"),
+                    Err(error) => tracing::error!(
+                        %error,
+                        "cannot read the state of a task's cgroup"
+                    ),
                 }
                 tokio::time::sleep(RETRY_DELAY).await;
             };

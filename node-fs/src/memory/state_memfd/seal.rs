@@ -14,11 +14,14 @@ const INFO: &[u8] = b"keyhole node state v1";
 /// Why the state could not be sealed or opened.
 #[derive(Debug, thiserror::Error)]
 pub enum StateSealError {
-    #[error("the kernel gave no random bytes: {0}")]
+    #[error("cannot get random bytes from the kernel: {0}")]
     Random(#[from] getrandom::Error),
-    #[error("cannot decrypt the last worker's state: it is damaged, or from another run")]
+    #[error(
+        "cannot decrypt the previous worker's state: it is damaged, or from another run of the \
+         node"
+    )]
     NotAuthentic,
-    #[error("a state of {len} bytes is too long to seal")]
+    #[error("the worker's state is too large to encrypt ({len} bytes)")]
     TooLong { len: usize },
     /// There is no locked memory for the key.
     #[error(transparent)]

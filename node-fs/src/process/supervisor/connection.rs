@@ -46,10 +46,11 @@ impl FuseConnection {
         Ok(Self {
             device: device.map_err(system_error("share the FUSE device"))?,
             init: memfd_with("keyhole-init", superblock.init())
-                .map_err(system_error("keep FUSE_INIT"))?,
+                .map_err(system_error("save FUSE_INIT"))?,
             resend_counts: ResendCounts::create()
-                .map_err(system_error("make the resend counts"))?,
-            handles: HandleCounts::create().map_err(system_error("make the handle counts"))?,
+                .map_err(system_error("create the resend counters"))?,
+            handles: HandleCounts::create()
+                .map_err(system_error("create the file handle counters"))?,
             mount: Mount::Detached(superblock),
             shared_mount: mount.map_err(system_error("share the FUSE mount"))?,
             aborted: false,
@@ -132,7 +133,9 @@ impl FuseConnection {
                     is_bound(connection, mount.path()).unwrap_or_default()
                 }) =>
             {
-                tracing::info!("the mount stays, because a container has bound it");
+                tracing::info!(
+                    "leaving the mount in place, because a container has bind-mounted it"
+                );
                 Ok(())
             }
             Mount::Attached(mount) => mount.detach(),
@@ -147,7 +150,7 @@ impl FuseConnection {
         self.aborted = matches!(aborted, Some(Ok(())));
         tracing::error!(
             aborted = self.aborted,
-            "the killed worker waits for itself: aborting the FUSE connection"
+            "the killed worker is blocked on its own mount: aborting the FUSE connection"
         );
     }
 

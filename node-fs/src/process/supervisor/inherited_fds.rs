@@ -69,22 +69,23 @@ impl InheritedFds {
         control_socket: &Path,
         plugin: Option<&Path>,
     ) -> Result<Self, SupervisorError> {
-        let (life, life_write) = io::pipe().map_err(system_error("make a pipe"))?;
+        let (life, life_write) = io::pipe().map_err(system_error("create a pipe"))?;
         let key = inherited.take(KEY).and_then(|key| SecretFd::adopt(key).ok());
         // State and values can be read only with their key.
         let (state, values, key) = match (inherited.take(STATE), inherited.take(VALUES), key) {
             (Some(state), Some(values), Some(key)) => (state, values, key),
             _ => (
-                memfd_with("keyhole-state", b"").map_err(system_error("make the state memory"))?,
+                memfd_with("keyhole-state", b"")
+                    .map_err(system_error("create the memfd for the worker's state"))?,
                 memfd_with("keyhole-values", b"")
-                    .map_err(system_error("make the memory of values"))?,
+                    .map_err(system_error("create the memfd for encrypted values"))?,
                 SecretFd::create()?,
             ),
         };
         let readers = match inherited.take(READERS) {
             Some(readers) => readers,
             None => memfd_with("keyhole-readers", b"")
-                .map_err(system_error("make the memory of readers"))?,
+                .map_err(system_error("create the memfd for the reader journal"))?,
         };
         let listener = open_control(control_socket, inherited.take(CONTROL))?;
         let credentials = match inherited.take(CREDENTIALS) {
@@ -168,7 +169,8 @@ fn own_credentials(
         Err(ListenerError::InUse { .. }) => {
             tracing::warn!(
                 usual = %usual.display(), socket = %other.display(),
-                "another node has the usual socket for systemd units; units that ask this node need its own socket"
+                "another node is using the default credentials socket; to use this node, systemd \
+                 units must set LoadCredential= to its socket"
             );
             ControlListener::open(&other, None)
         }
@@ -193,9 +195,15 @@ fn plugins(inherited: &mut ReceivedFds, path: Option<&Path>) -> Vec<HeldSocket> 
             Ok(listener) => sockets.push(HeldSocket::Own(listener)),
             // This happens if several nodes run on one machine.
             Err(ListenerError::InUse { path }) => {
-                tracing::warn!(path = %path.display(), "another process serves the socket for container engines");
+                tracing::warn!(
+                    path = %path.display(),
+                    "another process is using the volume plugin socket"
+                );
             }
-            Err(error) => tracing::error!(%error, "containers get no volumes"),
+            Err(error) => tracing::error!(
+                %error,
+                "cannot open the volume plugin socket; containers cannot mount Keyhole volumes"
+            ),
         }
     }
     sockets

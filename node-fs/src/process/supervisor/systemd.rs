@@ -31,7 +31,11 @@ impl StoredFdNames {
     pub(super) fn replace(&mut self, fds: &[(String, BorrowedFd<'_>)]) {
         let stored = fds.iter().filter(|(name, _)| !FROM_SYSTEMD.contains(&name.as_str()));
         if let Err(error) = self.try_replace(stored) {
-            tracing::warn!(%error, "systemd cannot keep the mount when the node restarts");
+            tracing::warn!(
+                %error,
+                "cannot store file descriptors in systemd; the mount will not survive a restart \
+                 of the node"
+            );
         }
     }
 
@@ -53,7 +57,7 @@ impl StoredFdNames {
 /// Tells systemd that the node has started. Then the units that are ordered after it start.
 pub(super) fn notify_ready() {
     if let Err(error) = sd_notify::notify(&[Ready]) {
-        tracing::warn!(%error, "cannot tell systemd that the node is ready");
+        tracing::warn!(%error, "cannot notify systemd that the node is ready");
     }
 }
 
@@ -70,7 +74,7 @@ pub(super) fn is_restarting() -> bool {
             .lines()
             .any(|line| line.split_whitespace().any(|word| word == "restart")),
         Err(error) => {
-            tracing::warn!(%error, "cannot ask systemd whether it starts the node again");
+            tracing::warn!(%error, "cannot ask systemd whether it is restarting the node");
             false
         }
     }

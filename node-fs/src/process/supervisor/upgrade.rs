@@ -124,7 +124,7 @@ impl StartCommand {
         match child.wait()? {
             status if status.success() => Ok(()),
             status => Err(io::Error::other(format!(
-                "{} cannot continue this node ({status}); the reason is above",
+                "{} cannot take over from the running node ({status}); the reason is above",
                 self.program.display()
             ))),
         }
@@ -166,7 +166,7 @@ pub fn check_inherited_state() -> Result<(), String> {
     super::harden().map_err(|error| error.to_string())?;
     let mut inherited = ReceivedFds::meant_for("trial");
     let (Some(state), Some(key)) = (inherited.take("state"), inherited.take("key")) else {
-        return Err("this version finds no state of the running node".to_owned());
+        return Err("the new binary did not receive the state of the running node".to_owned());
     };
     let key = SecretFd::adopt(key).and_then(|key| key.map()).map_err(|error| error.to_string())?;
     state_memfd::check(&state.into(), key).map_err(|error| error.to_string())

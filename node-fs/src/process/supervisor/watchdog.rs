@@ -33,7 +33,7 @@ impl fmt::Display for StuckReason {
         f.write_str(match self {
             Self::Silent => "it did not report within 60 s of its start",
             Self::NoHeartbeat => "no heartbeat for 10 s",
-            Self::OldRequest => "a request is being served for more than 10 s",
+            Self::OldRequest => "a request has been running for more than 10 s",
             Self::NoProgress => "requests are waiting and none was answered for 10 s",
         })
     }

@@ -90,7 +90,7 @@ impl Worker {
 
     /// Kills the worker. Returns whether it exited within `limit`.
     pub(super) fn kill_within(&mut self, limit: Duration) -> bool {
-        tracing::warn!(pid = self.pid(), "the worker does not end: killing it");
+        tracing::warn!(pid = self.pid(), "the worker did not exit in time: killing it");
         self.kill();
         self.exits_within(limit)
     }
