@@ -1,7 +1,7 @@
 apiVersion: v2
 name: keyhole
-description: Gives pods their secrets as plain files, and replaces them while the pods run
+description: Delivers secrets to pods as plain files, and rotates them while the pods run
 version: 0.4.0
 appVersion: 0.4.0
-# Older versions do not name a pod's machine in its token.
+# Older versions do not include the node name in a pod's service account token.
 kubeVersion: ">=1.30.0-0"

@@ -1,15 +1,15 @@
 image:
-  # The name in the archive of scripts/package. With a registry, put your own here.
+  # The image name in the archive that scripts/package builds. Change it if you push the image to a registry.
   repository: localhost/keyhole
-  # Empty stands for the chart's version.
+  # Defaults to the chart's appVersion.
   tag: ""
-  # sha256:…, which pins the image whatever the tag is.
+  # sha256:…, which pins the image regardless of the tag.
   digest: ""
   pullPolicy: IfNotPresent
-  # The names of Secrets.
+  # The names of image pull Secrets.
   pullSecrets: []
 
-# For all objects and pods.
+# Added to all objects and pods.
 commonLabels: {}
 commonAnnotations: {}
 # In an umbrella chart, give Keyhole its own namespace: whoever can create pods there gets all secrets.
@@ -21,16 +21,16 @@ openShift: false
 # Create the quota that GKE requires for the priority classes system-*.
 resourceQuota: true
 
-# Each component below accepts these fields, in the form that Kubernetes has:
+# Each component below accepts these fields, in the standard Kubernetes format:
 #   resources, nodeSelector, tolerations, priorityClassName, dnsPolicy, dnsConfig, podLabels, podAnnotations,
 #   extraEnv, extraVolumes, extraVolumeMounts
-#   affinity, podSecurityContext, securityContext   each key replaces that of templates/_defaults.tpl
+#   affinity, podSecurityContext, securityContext   each key overrides the default in templates/_defaults.tpl
 #   topologySpreadConstraints                       labelSelector defaults to the component's pods
 
 manager:
   # Before you lower this, see "Upgrades and failures" in docs/KUBERNETES.md.
   replicas: 3
-  # The pod that continues alone. Set it only as "Most managers are lost" in docs/KUBERNETES.md says.
+  # The surviving pod to recover a lost quorum from. Before you set it, read "Most managers are lost" in docs/KUBERNETES.md.
   recoverFrom: ""
   # With `required`, two managers never share a machine.
   antiAffinity: preferred
@@ -38,33 +38,33 @@ manager:
     - {topologyKey: topology.kubernetes.io/zone, maxSkew: 1, whenUnsatisfiable: ScheduleAnyway}
   storage:
     size: 1Gi
-    # Empty stands for the default class.
+    # Leave empty for the default StorageClass.
     className: ""
-  # Without a request for the processor, managers lose their quorum on a busy machine.
+  # Without a CPU request, managers lose their quorum on a busy machine.
   resources:
     requests: {cpu: 100m, memory: 128Mi}
   nodeSelector: {}
   tolerations: []
   priorityClassName: ""
-  # With autolock, a program in this volume unlocks the managers; see docs/UNLOCK.md.
+  # The auto-unlock program for a cluster with autolock, and the volume that contains it; see docs/UNLOCK.md.
   unlock:
     program: ""
-    # The source of a volume, such as {hostPath: {path: /opt/unlock}}.
+    # A volume source, such as {hostPath: {path: /opt/unlock}}.
     volume: {}
-  # More options for `keyhole manager run`.
+  # Extra arguments for `keyhole manager run`.
   extraArgs: []
 
 node:
-  # The kubelet's --root-dir, which k0s and MicroK8s have elsewhere.
+  # The kubelet's --root-dir. k0s and MicroK8s use a different path.
   kubeletDir: /var/lib/kubelet
-  # Set no limit for the processor, because each read of a secret waits for the node.
+  # Do not set a CPU limit, because each read of a secret waits for the node.
   # Keep the requests small: an upgrade starts a second pod, which preempts others if it does not fit.
   resources:
     requests: {cpu: 10m, memory: 64Mi}
   nodeSelector: {}
   tolerations: [{operator: Exists}]
   priorityClassName: system-node-critical
-  # More options for `keyhole node run`.
+  # Extra arguments for `keyhole node run`.
   extraArgs: []
 
 # A CronJob that writes encrypted backups; see "Nightly backups" in docs/KUBERNETES.md.
@@ -73,9 +73,9 @@ backup:
   schedule: "17 3 * * *"
   # How many backups to keep.
   keep: 14
-  # The public age keys that can open them.
+  # The age public keys to encrypt the backups to.
   recipients: []
-  # The source of a volume, such as {persistentVolumeClaim: {claimName: backups}}.
+  # A volume source, such as {persistentVolumeClaim: {claimName: backups}}.
   volume: {}
   resources:
     requests: {cpu: 10m, memory: 32Mi}
@@ -83,9 +83,9 @@ backup:
 # A rotator that syncs secrets from Vault; see "Sync from Vault" in docs/KUBERNETES.md.
 rotator:
   enabled: false
-  # The text of rotator.toml.
+  # The contents of rotator.toml.
   config: ""
-  # The CA of Vault's certificate, as PEM. The image trusts none by itself, not even the public ones.
+  # The CA of Vault's certificate, as PEM. The image has no built-in CA certificates, not even public ones.
   vaultCa: ""
   # The audience of /vault/token.
   vaultAudience: vault

@@ -29,7 +29,7 @@ runAsUser: 65532
 runAsGroup: 65532
 fsGroup: 65532
 {{- end }}
-# Otherwise the second start gives the key file to the group, and the manager refuses it.
+# Otherwise a restart makes the key file group-readable, and the manager refuses it.
 fsGroupChangePolicy: OnRootMismatch
 seccompProfile: {type: RuntimeDefault}
 {{- end }}

@@ -1,5 +1,5 @@
 {{- $manager := list . "manager" -}}
-# A pod may join as a manager or as a node because it has one of these two accounts. Nodes call no API.
+# These service accounts authorize a pod to join as a manager or as a node. Nodes do not call the Kubernetes API.
 apiVersion: v1
 kind: ServiceAccount
 metadata:
@@ -21,7 +21,7 @@ metadata:
 rules:
   - {apiGroups: [authentication.k8s.io], resources: [tokenreviews], verbs: [create]}
   - {apiGroups: [""], resources: [nodes], verbs: [list]}
-  # For rollouts: whether a task's pod is ready, and its restart within its disruption budget.
+  # For rollouts: check whether a task's pod is ready, and evict it within its disruption budget.
   - {apiGroups: [""], resources: [pods], verbs: [get]}
   - {apiGroups: [""], resources: [pods/eviction], verbs: [create]}
 ---

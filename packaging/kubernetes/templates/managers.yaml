@@ -11,7 +11,7 @@ spec:
   selector: {{- include "keyhole.selector" $manager | nindent 4 }}
   ports: [{name: grpc, port: 7070}]
 ---
-# A DNS name for each manager. They need it to find a quorum, and so before they are ready.
+# A DNS name for each manager. Managers need these names to form a quorum, before they are ready.
 apiVersion: v1
 kind: Service
 metadata:
@@ -106,7 +106,7 @@ spec:
           projected:
             sources: [{serviceAccountToken: {audience: keyhole, path: token}}]
   volumeClaimTemplates:
-    # Without the type, Argo CD sees a difference for ever.
+    # Without apiVersion and kind, Argo CD always reports the StatefulSet as out of sync.
     - apiVersion: v1
       kind: PersistentVolumeClaim
       metadata: {name: data}

@@ -25,6 +25,6 @@ spec:
       app.kubernetes.io/instance: {{ .Release.Name | quote }}
   endpoints:
     - port: metrics
-      # The rules in packaging/prometheus know Keyhole by this job.
+      # The rules in packaging/prometheus select Keyhole by this job label.
       relabelings: [{targetLabel: job, replacement: keyhole}]
 {{- end }}

@@ -14,10 +14,10 @@ spec:
   attachRequired: false
   podInfoOnMount: true
   volumeLifecycleModes: [Ephemeral]
-  # The grant says whose a file is.
+  # The grant sets the owner of each file.
   fsGroupPolicy: None
   tokenRequests: [{audience: keyhole}]
-  # A node needs a fresh token of each pod, in case that the managers lose its task.
+  # A node needs a fresh token for each pod, in case the managers lose its task.
   requiresRepublish: true
 ---
 apiVersion: apps/v1
@@ -57,7 +57,7 @@ spec:
             {{- include "keyhole.entries" .Values.node.extraEnv | indent 12 }}
           ports: [{name: metrics, containerPort: 9465}]
           # Not /readyz, which fails without a manager: a pod that is not ready is deleted before its successor
-          # runs. And there is no liveness probe, because killing this container ends the mount.
+          # runs. And there is no liveness probe, because killing this container breaks the mount.
           readinessProbe:
             httpGet: {path: /healthz, port: metrics}
             periodSeconds: 2
