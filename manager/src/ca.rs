@@ -44,8 +44,8 @@ const ROOT_SECONDS: u64 = 20 * 365 * 24 * 3600;
 /// The error for a lifetime that is too short or too long for a leaf certificate.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 #[error(
-    "a certificate lifetime of {seconds} s is out of range: it may be {MIN_CERTIFICATE_SECONDS} s to \
-     {MAX_CERTIFICATE_SECONDS} s (366 days)"
+    "a certificate lifetime of {seconds} s is out of range: it must be {MIN_CERTIFICATE_SECONDS} s \
+     to {MAX_CERTIFICATE_SECONDS} s (366 days)"
 )]
 pub struct LifetimeError {
     seconds: u64,
@@ -81,7 +81,7 @@ pub enum CaError {
     /// A key could not be locked in memory.
     #[error(transparent)]
     Lock(#[from] LockError),
-    #[error("the kernel gave no random bytes: {0}")]
+    #[error("cannot get random bytes from the kernel: {0}")]
     Random(#[from] getrandom::Error),
     /// A certificate and its key cannot be used together.
     #[error(transparent)]

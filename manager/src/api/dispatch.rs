@@ -111,7 +111,7 @@ impl v1::dispatch_server::Dispatch for DispatchApi {
                 .hash
                 .as_ref()
                 .try_into()
-                .map_err(|_| invalid("the hash of the audit is not 32 bytes"))?;
+                .map_err(|_| invalid("the audit log's hash must be 32 bytes long"))?;
             self.0.audit.record_node_head(node, &ChainHead { seq: last.seq, hash });
         }
         self.0.sessions.reported(node, revision);
@@ -262,16 +262,17 @@ async fn refuse_clone(
     }
     if other.is_none() && run.suspected && !manager.sessions.knows_recent_disconnects() {
         return Err(Status::unavailable(
-            "this manager has just started, and another process with the identity of this node may still connect; \
-             this one has to wait half a minute",
+            "this manager has just started, and another process with the identity of this node may \
+             still connect; retry in 30 seconds",
         ));
     }
     let Some(other) = other else { return Ok(()) };
     let address = by.subject().address();
     tracing::warn!(%node, address, other, "refused a second process with the identity of this node");
     Err(Status::already_exists(format!(
-        "another process with the identity of this node is connected, from {other}; this one calls from {address}. If \
-         this machine is a copy, remove the file `identity` in the node's data folder, and join again with a token"
+        "another process with the identity of this node is connected from {other}, and this \
+         request comes from {address}. If this machine is a clone, remove the file `identity` in \
+         the node's data directory, and join again with a token"
     )))
 }
 

@@ -129,7 +129,8 @@ async fn join(
             "the token is for nodes; get a token for managers with 'keyhole cluster join-token manager'",
         )),
         (TokenRole::Manager, true) => Err(Status::permission_denied(
-            "the token is for managers; get a token for nodes with 'keyhole cluster join-token worker'",
+            "the token is for managers; get a token for nodes with 'keyhole cluster join-token \
+             node'",
         )),
         (TokenRole::Worker, true) => {
             let id = add_node(manager, by, &hostname, machine.as_deref()).await?;
@@ -156,8 +157,8 @@ fn check_manager_level(
     let needed = manager.view(by, State::level);
     if level < needed {
         return Err(Status::failed_precondition(format!(
-            "the cluster is at level {needed}, and your keyhole knows levels up to {level}; install the \
-             version of the other managers, {}",
+            "the cluster is at level {needed}, but this keyhole supports only levels up to \
+             {level}; install version {}, which the other managers run",
             env!("CARGO_PKG_VERSION")
         )));
     }
@@ -203,7 +204,7 @@ async fn add_member(
             Err(refusal) => return Err(refusal.into()),
         }
     }
-    Err(Status::aborted("too many managers join at the same time; try again"))
+    Err(Status::aborted("too many managers are joining at the same time; try again"))
 }
 
 fn is_host_and_port(address: &str) -> bool {
@@ -242,7 +243,7 @@ async fn remove_former_member(
                 tracing::warn!(
                     address,
                     manager = id,
-                    "it does not answer, and another manager joins in its place"
+                    "replacing an unreachable manager with a new manager at the same address"
                 );
                 // An unreachable manager cannot be missed in any majority, so it does not matter who
                 // else votes.
@@ -254,7 +255,8 @@ async fn remove_former_member(
             // The manager has answered since this call began, or it leads.
             _ => {
                 return Err(Status::failed_precondition(format!(
-                    "manager {id} already runs at {address}; set --advertise to an address of your own"
+                    "manager {id} already runs at {address}; set --advertise to the new manager's \
+                     own address"
                 )));
             }
         }
@@ -270,8 +272,8 @@ async fn check_reachable(address: &str) -> Result<(), Status> {
         .unwrap_or_else(|_| Err(io::ErrorKind::TimedOut.into()));
     connected.map(drop).map_err(|error| {
         Status::failed_precondition(format!(
-            "your manager does not answer at {address}: {error}; set --advertise to an address that the \
-             other managers reach"
+            "the new manager is unreachable at {address}: {error}; set --advertise to an address \
+             that the other managers can reach"
         ))
     })
 }

@@ -61,9 +61,9 @@ pub struct PortError {
 fn hint(error: &std::io::Error) -> &'static str {
     use std::io::ErrorKind::{AddrInUse, AddrNotAvailable, InvalidInput, PermissionDenied};
     match error.kind() {
-        AddrInUse => "; another process has this port: stop it, or choose another --listen",
+        AddrInUse => "; another process is using this port: stop it, or choose another --listen",
         AddrNotAvailable => "; this machine has no such address: choose another --listen",
-        PermissionDenied => "; ports below 1024 are for root: choose another --listen",
+        PermissionDenied => "; ports below 1024 require root: choose another --listen",
         InvalidInput => "; write --listen as HOST:PORT",
         _ => "",
     }

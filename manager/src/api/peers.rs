@@ -157,7 +157,7 @@ impl v1::peer_server::Peer for PeerApi {
         let by = self.manager.authorize::<act::Forward, _>(&request)?;
         let status = self.manager.replica_status(&by);
         if !status.is_leader {
-            return Err(Status::failed_precondition("this manager does not lead"));
+            return Err(Status::failed_precondition("this manager is not the leader"));
         }
         let members = status
             .followers
@@ -200,11 +200,11 @@ impl v1::peer_server::Peer for PeerApi {
     async fn ask_audit(&self, request: Request<v1::ScopedAuditQuestion>) -> Reply<v1::AuditAnswer> {
         let by = self.manager.authorize_latest::<act::Forward, _>(&request).await?;
         if !self.manager.voters().contains(&by.subject().member()) {
-            return Err(Status::permission_denied("a manager without a vote serves no operators"));
+            return Err(Status::permission_denied("a non-voting manager cannot serve operators"));
         }
         let v1::ScopedAuditQuestion { question, secrets, services } = request.into_inner();
         let scope = Scope::new(&secrets, &services).map_err(invalid)?;
-        let question = question.ok_or_else(|| invalid("the request has no question"))?;
+        let question = question.ok_or_else(|| invalid("the request has no query"))?;
         audit_query::query_local(&self.manager, &by, &question, &scope).await.map(Response::new)
     }
 

@@ -45,7 +45,7 @@ pub(super) async fn log_in(
     let operator = found.map_err(refuse)?;
     // The pod calls again at once, and then trusts the current root CA.
     wait_for_current_certificate(manager, by).await?;
-    tracing::info!(%pod, operator = %operator.name, "a pod logs in");
+    tracing::info!(%pod, operator = %operator.name, "a pod is logging in");
     let holder = CertificateHolder { id: operator.id, role: Role::Operator };
     let expiry = clock::unix_seconds().saturating_add(operator.seconds);
     manager.view_cluster(by, |_, cluster| {

@@ -41,7 +41,10 @@ pub(crate) fn to_secret(identity: &Identity, roots: &[Vec<u8>]) -> Result<Secret
 pub(crate) fn from_secret(encoded: &SecretBytes) -> Result<ManagerCredentials, String> {
     let record = v1::NodeIdentity::decode(encoded.as_slice()).map_err(|e| e.to_string())?;
     if record.format != FORMAT {
-        return Err(format!("it has format {}, this keyhole knows format {FORMAT}", record.format));
+        return Err(format!(
+            "it has format {}, but this keyhole supports only format {FORMAT}",
+            record.format
+        ));
     }
     let key = SecretBytes::copy_and_wipe(&mut Zeroizing::new(record.key.to_vec()));
     let chain = record.chain.iter().map(|der| der.to_vec()).collect();

@@ -31,17 +31,20 @@ pub enum ImportError {
     )]
     Key,
     #[error(
-        "the CA's key does not belong to the CA's certificate; give the certificate and the key of the same CA"
+        "the CA's key does not match the CA's certificate; use the certificate and the key of the \
+         same CA"
     )]
     KeyMismatch,
     #[error("the cluster cannot use the CA's certificate: {0}")]
     Root(#[from] RootError),
     #[error(
-        "the cluster already trusts a root CA with this key; use a CA with a new key, or wait: 'keyhole cluster \
-         status' says until when a previous CA is trusted"
+        "the cluster already trusts a root CA with this key; use a CA with a new key, or wait: \
+         'keyhole cluster status' shows how long a previous CA stays trusted"
     )]
     AlreadyTrusted,
-    #[error("peers would refuse certificates of this CA ({0}); make a CA without nameConstraints")]
+    #[error(
+        "peers would reject certificates from this CA ({0}); create a CA without nameConstraints"
+    )]
     ChainRejected(rustls::Error),
     /// There is no locked memory for the key.
     #[error(transparent)]

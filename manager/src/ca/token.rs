@@ -41,7 +41,7 @@ fn derive(
     match derived {
         Ok(()) => JoinToken::from_secret(root, &mut secret),
         // HKDF-SHA256 can give up to 8160 bytes, and this call asks for 16.
-        Err(_) => unreachable!("16 bytes are within HKDF's reach"),
+        Err(_) => unreachable!("HKDF can derive 16 bytes"),
     }
 }
 

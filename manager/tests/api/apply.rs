@@ -177,13 +177,13 @@ async fn a_request_that_fails_compares_nothing_or_leaves_a_record() {
     refused(
         operator.apply_secrets(broken).await,
         Code::FailedPrecondition,
-        "secret b does not open",
+        "cannot decrypt the value sent for secret b",
     );
     let mut twice = good.clone();
     twice.items[1] = twice.items[0].clone();
     refused(operator.apply_secrets(twice).await, Code::InvalidArgument, "twice");
     let none = operator.apply_secrets(v1::ApplySecretsRequest::default()).await;
-    refused(none, Code::InvalidArgument, "no secret");
+    refused(none, Code::InvalidArgument, "at least one secret");
     let odd = v1::ApplySecretsRequest { labels: labels(&[("a b", "")]), ..good.clone() };
     refused(operator.apply_secrets(odd).await, Code::InvalidArgument, "a b");
     assert!(audited_matches(&manager).is_empty());

@@ -52,10 +52,10 @@ async fn values_must_have_1_to_512000_bytes_and_be_sealed_for_the_request() {
     let value = Some(sealed(&mut operator, InputPurpose::Create, "a", b"x").await);
     let other_name = v1::CreateSecretRequest { name: "b".into(), value, ..Default::default() };
     let status = operator.create_secret(other_name).await;
-    refused(status, Code::FailedPrecondition, "does not open");
+    refused(status, Code::FailedPrecondition, "cannot decrypt");
     let value = Some(sealed(&mut operator, InputPurpose::Rotate, "a", b"x").await);
     let other_use = v1::CreateSecretRequest { name: "a".into(), value, ..Default::default() };
-    refused(operator.create_secret(other_use).await, Code::FailedPrecondition, "does not open");
+    refused(operator.create_secret(other_use).await, Code::FailedPrecondition, "cannot decrypt");
     let none = v1::CreateSecretRequest { name: "a".into(), ..Default::default() };
     refused(operator.create_secret(none).await, Code::InvalidArgument, "no value");
 }
@@ -146,7 +146,7 @@ async fn several_secrets_rotate_together_or_not_at_all() {
         operator.rotate_secrets(v1::RotateSecretsRequest { items, ..Default::default() }).await;
     refused(twice, Code::InvalidArgument, "twice");
     let none = operator.rotate_secrets(v1::RotateSecretsRequest::default()).await;
-    refused(none, Code::InvalidArgument, "no secret");
+    refused(none, Code::InvalidArgument, "at least one secret");
     let a = operator.inspect_secret(object("a")).await.unwrap().into_inner();
     assert_eq!(a.current, 2);
 }
@@ -179,9 +179,17 @@ async fn several_values_come_in_one_hpke_context_and_in_their_order() {
             })
             .await
     };
-    refused(rotate(&items[1..]).await, Code::FailedPrecondition, "secret b does not open");
+    refused(
+        rotate(&items[1..]).await,
+        Code::FailedPrecondition,
+        "cannot decrypt the value sent for secret b",
+    );
     items.swap(1, 2);
-    refused(rotate(&items).await, Code::FailedPrecondition, "secret c does not open");
+    refused(
+        rotate(&items).await,
+        Code::FailedPrecondition,
+        "cannot decrypt the value sent for secret c",
+    );
     items.swap(1, 2);
     let changed = rotate(&items).await.unwrap().into_inner().secrets;
     assert_eq!(changed.iter().map(|secret| secret.version).collect::<Vec<_>>(), [2, 2, 2]);

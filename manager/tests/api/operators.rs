@@ -179,7 +179,7 @@ async fn a_scope_shows_and_changes_its_own_names_only() {
         ..Default::default()
     };
     let unbound = sealed(&mut ann, InputPurpose::Create, "web-b", b"new").await;
-    refused(ann.create_secret(value(unbound)).await, Code::FailedPrecondition, "does not open");
+    refused(ann.create_secret(value(unbound)).await, Code::FailedPrecondition, "cannot decrypt");
     let bound = sealed_over(&mut ann, over, InputPurpose::Create, "web-b", b"new").await;
     ann.create_secret(value(bound)).await.unwrap();
     let outside = sealed_over(&mut ann, over, InputPurpose::Create, "other", b"new").await;
@@ -278,7 +278,11 @@ async fn a_certificate_is_renewed_for_its_own_key_and_nobody_else() {
     let (mut ann, _) = auditor.connect(&manager).await;
     let request = |csr: Vec<u8>| v1::RenewOperatorRequest { csr: csr.into() };
     let (_, other) = key_and_csr().unwrap();
-    refused(ann.renew_operator(request(other)).await, Code::InvalidArgument, "another key");
+    refused(
+        ann.renew_operator(request(other)).await,
+        Code::InvalidArgument,
+        "does not match the operator's key",
+    );
     let own = || request(csr_for_key(&auditor.key).unwrap());
     let renewed = ann.renew_operator(own()).await.unwrap().into_inner();
     assert_eq!(renewed.operator.unwrap().id, auditor.id);

@@ -138,8 +138,7 @@ async fn a_malformed_mismatched_or_already_trusted_ca_key_is_refused() {
     refused_key(&mut operator, &pem.replace("PRIVATE", "ENCRYPTED PRIVATE"), pkcs8).await;
     refused_key(&mut operator, &pem.replace("MIG", "MIH"), pkcs8).await;
     refused_key(&mut operator, &format!("{}{pem}", "\n".repeat(16 << 10)), pkcs8).await;
-    refused_key(&mut operator, &other.serialize_pem(), "does not belong to the CA's certificate")
-        .await;
+    refused_key(&mut operator, &other.serialize_pem(), "does not match the CA's certificate").await;
 
     let above = root();
     let below = root().signed_by(&key, &Issuer::from_params(&above, &other)).unwrap();
@@ -157,7 +156,7 @@ async fn a_malformed_mismatched_or_already_trusted_ca_key_is_refused() {
         operator.rotate_ca(v1::RotateCaRequest { brought }).await
     };
     let another = sealed(&mut operator, InputPurpose::Backup, "CA key", pem.as_bytes()).await;
-    refused(sent(&mut operator, Some(another)).await, Code::FailedPrecondition, "does not open");
+    refused(sent(&mut operator, Some(another)).await, Code::FailedPrecondition, "cannot decrypt");
     refused(sent(&mut operator, None).await, bad, "key was not sent");
     assert_eq!(status(&mut operator).await.ca_number, 0, "nothing changed");
 

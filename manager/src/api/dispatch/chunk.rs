@@ -171,7 +171,7 @@ impl AssignmentChunks {
     ) -> Result<v1::ValueRecord, Status> {
         let AssignmentChange { cluster, assignment, .. } = &self.change;
         let internal_error =
-            |error: &dyn std::fmt::Display| internal("cannot hand out a value", error);
+            |error: &dyn std::fmt::Display| internal("cannot deliver a value", error);
         let value_key = keyring.key(cluster, value.epoch).map_err(|e| internal_error(&e))?;
         let opened =
             open_value(&value_key, &cluster.id, key, value).map_err(|e| internal_error(&e))?;

@@ -38,7 +38,7 @@ pub(super) async fn write(
         .view(by, |state| reads.iter().map(|read| audit_event(state, node, at, read)).collect());
     let audit = manager.audit.clone();
     let written = tokio::task::spawn_blocking(move || audit.try_record_reads(node, &events, lost));
-    written.await.map_err(|error| internal("cannot write the reads", error))
+    written.await.map_err(|error| internal("cannot write the node's reads to the audit log", error))
 }
 
 fn audit_event(state: &State, node: NodeId, at: u64, read: &v1::ReportedRead) -> Read {

@@ -88,9 +88,9 @@ impl NodeStream {
         };
         let node = self.by.subject().id();
         match ended {
-            StreamEnd::Disconnected => tracing::debug!(%node, "a node's stream ended"),
+            StreamEnd::Disconnected => tracing::debug!(%node, "a node disconnected"),
             StreamEnd::Closed(status) => {
-                tracing::info!(%node, reason = status.message(), "ended a node's stream");
+                tracing::info!(%node, reason = status.message(), "closed a node's stream");
                 // If the node has disconnected by now, nobody needs this status.
                 let _ = sender.send(Err(status)).await;
             }

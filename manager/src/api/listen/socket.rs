@@ -34,7 +34,8 @@ pub enum SocketError {
     #[error("{path} is served by another process; stop that process, or choose another --socket")]
     InUse { path: String },
     #[error(
-        "cannot {doing} the socket {path}: {source}; check the folder, or choose another --socket"
+        "cannot {doing} the socket {path}: {source}; check the directory, or choose another \
+         --socket"
     )]
     Io { doing: &'static str, path: String, source: io::Error },
 }
@@ -59,15 +60,15 @@ impl OperatorSocket {
         };
         if let Some(dir) = path.parent().filter(|dir| !dir.as_os_str().is_empty()) {
             let created = DirBuilder::new().recursive(true).mode(0o755).create(dir);
-            created.map_err(io_error("make the folder of"))?;
+            created.map_err(io_error("create the directory for"))?;
         }
         remove_stale(path)?;
-        let socket = UnixSocket::new_stream().map_err(io_error("make"))?;
+        let socket = UnixSocket::new_stream().map_err(io_error("create"))?;
         socket.bind(path).map_err(io_error("bind"))?;
         // Nobody can connect before `listen`, so set the mode first.
-        restrict(path).map_err(io_error("restrict"))?;
+        restrict(path).map_err(io_error("set the permissions of"))?;
         let listener = socket.listen(BACKLOG).map_err(io_error("listen on"))?;
-        let inode = fs::metadata(path).map_err(io_error("look at"))?.ino();
+        let inode = fs::metadata(path).map_err(io_error("stat"))?.ino();
         Ok(Self { listener, path: path.to_owned(), inode })
     }
 

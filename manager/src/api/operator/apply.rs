@@ -77,12 +77,16 @@ pub(super) async fn apply(
     validate_names(&request.items)?;
     let labels = labels::parse(request.labels.clone())?;
     if !request.origin.is_empty() && !ImportedVersions::is_valid_origin(&request.origin) {
-        return Err(invalid("an origin has at most 255 printable ASCII characters, and no space"));
+        return Err(invalid(
+            "an origin must have at most 255 printable ASCII characters and no spaces",
+        ));
     }
     let empty = EmptyValue::policy(manager, by, request.allow_empty);
     validate_values(manager, by, &request.items, empty)?;
     if request.trial.is_some() && (request.template || !request.origin.is_empty()) {
-        return Err(invalid("only values can go on trial, and no templates or files of a project"));
+        return Err(invalid(
+            "--canary works only with plain values, not with templates or a project's files",
+        ));
     }
 
     if request.template {
@@ -113,7 +117,7 @@ pub(super) async fn apply(
 
 fn validate_names(items: &[Item]) -> Result<(), Status> {
     if items.is_empty() {
-        return Err(invalid("no secret to apply was named"));
+        return Err(invalid("specify at least one secret to apply"));
     }
     let mut names = BTreeSet::new();
     for item in items {
@@ -343,7 +347,8 @@ impl ApplyRun<'_> {
             more => format!(" and {more} more"),
         };
         Status::aborted(format!(
-            "the command was done in part, for {}{more}; repeat it to do the rest, which failed: {}",
+            "the command was only partly applied (to {}{more}); run it again to apply the rest, \
+             which failed: {}",
             first.secret,
             error.message()
         ))

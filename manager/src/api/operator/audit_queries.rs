@@ -38,7 +38,7 @@ pub(super) async fn query(
         AuditKind::Tail => return audit_query::query_local(manager, by, &query, by.scope()).await,
         AuditKind::Access => return access(manager, by, query).await,
         AuditKind::Exposed if parties != 1 => {
-            return Err(invalid("give one of --node, --service and --operator"));
+            return Err(invalid("specify exactly one of --node, --service and --operator"));
         }
         _ => {}
     }
@@ -53,8 +53,8 @@ pub(super) async fn query(
     {
         let gap = answer.gaps.first().map(|gap| format!(", which has gaps ({})", gap.why));
         return Err(Status::not_found(format!(
-            "{unknown} not found, neither today nor in the audit of this period{}; check the name, or go further \
-             back with --since",
+            "{unknown} not found in the cluster or in the audit log for this period{}; check the \
+             name, or go further back with --since",
             gap.unwrap_or_default()
         )));
     }
@@ -163,7 +163,7 @@ async fn unused_grants(
     if unanswered > 0 {
         answer.gaps.push(gap(
             Gap::ALWAYS,
-            format!("{unanswered} grant(s) are left out, because their nodes do not answer"),
+            format!("{unanswered} grant(s) are omitted because their nodes did not respond"),
         ));
     }
     answer
@@ -237,7 +237,7 @@ async fn access(
         query.secret_id = secret.id.to_string();
         if !actor.is_empty() && !is_known_actor(scoped, &actor) && query.since == 0 {
             return Err(Status::not_found(format!(
-                "no service, node or operator has the name {actor}; check it"
+                "no service, node or operator is named {actor}; check the name"
             )));
         }
         let holders = holder_reports.holders(scoped.state, secret);
@@ -256,7 +256,7 @@ async fn access(
     if by.scope().is_limited() {
         gaps.push(gap(
             Gap::ALWAYS,
-            "your scope hides the operators, and perhaps services and their nodes",
+            "your scope hides the operators, and may hide services and their nodes",
         ));
     }
     rows.retain(|row| matches_filter(&actor, &row.actor));

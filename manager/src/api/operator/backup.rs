@@ -57,7 +57,7 @@ pub(super) async fn start(
     // Both deriving a key from the passphrase and the rows need much memory, so one follows the other.
     let encryptor = tokio::task::spawn_blocking(move || encryption.encryptor())
         .await
-        .map_err(|error| internal("cannot make the backup", error))?;
+        .map_err(|error| internal("cannot create the backup", error))?;
     let rows = manager.rows(&by).await?;
     tokio::task::spawn_blocking(move || {
         let written = encryptor.and_then(|encryptor| {
@@ -75,7 +75,7 @@ pub(super) async fn start(
             Ok(()) => {}
             // A client that has disconnected needs no answer.
             Err(error) => {
-                let _ = chunks.blocking_send(Err(internal("cannot make the backup", error)));
+                let _ = chunks.blocking_send(Err(internal("cannot create the backup", error)));
             }
         }
     });
@@ -114,7 +114,7 @@ async fn confirm_stored(
     at: Timestamp,
 ) -> Result<(), Status> {
     let recipients = manager.unconfirmed_backups().remove(&at).ok_or_else(|| {
-        Status::failed_precondition("this manager has restarted since it made the backup")
+        Status::failed_precondition("this manager has restarted since it created the backup")
     })?;
     manager.propose_at(by, at, Command::NoteBackup { recipients }).await?;
     Ok(())
@@ -141,7 +141,8 @@ fn encryption_target(
             let aad = input_aad(InputPurpose::Backup, "passphrase");
             let opened = open_input(&manager.input_key, &info, &aad, input).map_err(|error| {
                 Status::failed_precondition(format!(
-                    "the passphrase does not open ({error}); if the manager has just restarted, run the command again"
+                    "cannot decrypt the passphrase in the request ({error}); if the manager has \
+                     just restarted, run the command again"
                 ))
             })?;
             BackupEncryption::passphrase(&opened).map_err(invalid)

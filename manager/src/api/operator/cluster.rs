@@ -83,8 +83,8 @@ async fn raise_level(
     });
     if !blockers.is_empty() {
         return Err(Status::failed_precondition(format!(
-            "not all managers know cluster level {level}: {}. Upgrade or start them, or remove them with 'keyhole \
-             manager rm'",
+            "not all managers support cluster level {level}: {}. Upgrade or start them, or remove \
+             them with 'keyhole manager rm'",
             blockers.join("; ")
         )));
     }
@@ -98,9 +98,9 @@ fn level_blocker(sessions: &ClusterSessions, member: &Member, level: u32) -> Opt
     match (sessions.level(member.id), sessions.version(member.id)) {
         (Some(supported), _) if supported >= level => None,
         (Some(supported), Some(version)) => {
-            Some(format!("{name} runs keyhole {version}, which knows levels up to {supported}"))
+            Some(format!("{name} runs keyhole {version}, which supports levels up to {supported}"))
         }
-        _ => Some(format!("{name} does not answer")),
+        _ => Some(format!("{name} is unreachable")),
     }
 }
 
@@ -147,7 +147,7 @@ pub(super) async fn rotate_ca(
             };
             new.map_err(|error| match error {
                 CaError::Imported(error) => invalid(error),
-                error => internal("cannot make a new root CA", error),
+                error => internal("cannot generate a new root CA", error),
             })
         })?;
         match manager.propose(by, Command::RotateCa(Box::new(new))).await {
@@ -174,7 +174,8 @@ fn open_imported_ca(
     let aad = input_aad(InputPurpose::RotateCa, "CA key");
     let key = open_input(&manager.input_key, &info, &aad, &key).map_err(|error| {
         Status::failed_precondition(format!(
-            "the CA's key does not open ({error}); if the manager has just restarted, run the command again"
+            "cannot decrypt the CA key in the request ({error}); if the manager has just \
+             restarted, run the command again"
         ))
     })?;
     ImportedCa::new(sent.certificate.to_vec(), &key).map_err(invalid)
@@ -189,7 +190,7 @@ pub(super) async fn join_token(
         Ok(v1::TokenRole::Worker) => TokenRole::Worker,
         Ok(v1::TokenRole::Manager) => TokenRole::Manager,
         Ok(v1::TokenRole::Unspecified) | Err(_) => {
-            return Err(invalid("the role of a join token must be worker or manager"));
+            return Err(invalid("the role of a join token must be node or manager"));
         }
     };
     let expiry = token_expiry(request.seconds)?;
@@ -220,7 +221,7 @@ fn token_expiry(lifetime_seconds: u64) -> Reply<Option<u32>> {
     }
     u32::try_from(crate::clock::unix_seconds().saturating_add(lifetime_seconds))
         .map(Some)
-        .map_err(|_| invalid("the token would end after the year 2105; give a shorter --expiry"))
+        .map_err(|_| invalid("the token would expire after the year 2105; use a shorter --expiry"))
 }
 
 async fn rotate_token(
@@ -232,7 +233,7 @@ async fn rotate_token(
         let token = manager.view_cluster(by, |_, cluster| {
             let (epoch, key) = manager.value_key(cluster)?;
             let token = ca::new_token(&cluster.ca_certificate, role, epoch, key);
-            token.map_err(|e| internal("cannot make a join token", e))
+            token.map_err(|e| internal("cannot generate a join token", e))
         })?;
         match manager.propose(by, Command::RotateToken { role, token }).await {
             Ok(_) => break,

@@ -55,28 +55,29 @@ fn health(
     let votes = Health::from_voters(&voters.collect(), &reached.collect());
     let has_lost_quorum = raft.leader.is_some() && matches!(votes, Health::NoQuorum { .. });
     if !has_lost_quorum && !managers.iter().any(|manager| manager.leader) {
-        return "no manager leads: nothing can be changed; running tasks keep their secrets"
+        return "no leader: nothing can be changed, but running tasks keep their secrets"
             .to_owned();
     }
     if let [first, ..] = diverged {
         return format!(
-            "manager {first} has other secrets or settings than manager {}, which should never happen; see 'Managers \
-             differ' in docs/MANAGERS.md",
+            "manager {first} and manager {} have different secrets or settings, which should never \
+             happen; see 'Managers differ' in docs/MANAGERS.md",
             raft.member
         );
     }
     let health = match votes {
         Health::Healthy => sessions.audit_write_errors().next().map(|(member, reason)| {
             format!(
-                "manager {member} cannot write its audit: {reason}; the new lines wait in memory"
+                "manager {member} cannot write its audit log: {reason}; new events are buffered in \
+                 memory"
             )
         }),
         Health::Degraded { missing, spare } => Some(format!(
-            "voting managers out of reach: {missing}; the cluster can lose {spare} more"
+            "unreachable voting managers: {missing}; the cluster can lose {spare} more"
         )),
         Health::NoQuorum { have, needed } => Some(format!(
-            "no quorum: {have} of the voting managers in reach, {needed} needed; nothing can be changed, but running \
-             tasks keep their secrets"
+            "no quorum: {have} of the voting managers reachable, {needed} needed; nothing can be \
+             changed, but running tasks keep their secrets"
         )),
     };
     let problems: Vec<String> =
@@ -98,12 +99,13 @@ fn manager_problems(
     }
     for member in lagging {
         problems.push(format!(
-            "manager {member} lacks the newest changes; it may still be catching up"
+            "manager {member} is missing the latest changes; it may still be catching up"
         ));
     }
     for (member, reason) in sessions.kubernetes_errors() {
         problems.push(format!(
-            "new pods and machines may fail, because manager {member} is out of step with Kubernetes: {reason}"
+            "new pods and machines may fail, because manager {member} cannot sync with Kubernetes: \
+             {reason}"
         ));
     }
     for (member, reason) in sessions.unlock_errors() {

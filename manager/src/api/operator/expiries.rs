@@ -52,7 +52,7 @@ async fn record_expiry<A: Action>(
     if let Err(status) = proposal.await {
         tracing::warn!(
             why = status.message(),
-            "cannot note when version {version} of secret {id} expires"
+            "cannot record the expiry date of version {version} of secret {id}"
         );
     }
 }

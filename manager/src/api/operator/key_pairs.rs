@@ -167,7 +167,7 @@ impl<'a, A: OperatorAction> KeyPairs<'a, A> {
 
         let changed = if self.after.contains_key(&certificate) { certificate } else { key };
         let warning =
-            format!("{pair} no longer match, so TLS fails with them; change the other one, too");
+            format!("{pair} no longer match, so TLS will fail; rotate the other secret too");
         Ok(Some((changed, warning)))
     }
 

@@ -121,8 +121,8 @@ impl LockedApi {
             self.0.audit.flush();
             tokio::time::sleep(WRONG_KEY_DELAY).await;
             return Err(Status::permission_denied(
-                "the key does not open this manager's store: invalid key provided; if the unlock key was replaced while \
-                 this manager was off, it still opens with the previous key",
+                "invalid key provided: it does not unlock this manager's database; if the unlock \
+                 key was rotated while this manager was down, use the previous key",
             ));
         }
         self.accept(&mut slot, kek, &by, None);
@@ -166,8 +166,8 @@ impl LockedApi {
         let aad = input_aad(InputPurpose::Unlock, "unlock key");
         let opened = open_input(&self.0.input, &info, &aad, sealed).map_err(|error| {
             Status::failed_precondition(format!(
-                "the key that was sent does not open ({error}); if the manager has just restarted, run the \
-                 command again"
+                "cannot decrypt the unlock key in the request ({error}); if the manager has just \
+                 restarted, run the command again"
             ))
         })?;
         parse_unlock_key(opened.as_slice()).map_err(|error| match error {

@@ -89,7 +89,7 @@ pub(super) async fn demote(
         id,
         is_voter,
         "demoted",
-        "`manager ls` shows it as a learner",
+        "'keyhole manager ls' shows it as a learner",
     )
     .await?;
     describe_one(manager, by, id).await
@@ -208,8 +208,8 @@ async fn wait_for_vote_removal<A: Action>(
         return Ok(());
     }
     Err(Status::deadline_exceeded(format!(
-        "manager {id} is {done}, but a majority has not confirmed this yet, and its vote still counts: keep it \
-         running until {until}"
+        "manager {id} is {done}, but a quorum has not confirmed this yet, and its vote still \
+         counts: keep it running until {until}"
     )))
 }
 
@@ -328,7 +328,8 @@ impl ManagerFacts<'_> {
 
     fn disk_trouble(&self, member: &Member, progress: Option<&FollowerProgress>) -> Option<String> {
         if progress.is_some_and(|progress| progress.log_reverted) {
-            let text = "its disk was restored from an old copy: remove it, empty its folder and join it again";
+            let text = "its disk was restored from an old copy: remove this manager, empty its \
+                 data directory and join it again";
             return Some(text.to_owned());
         }
         let slow = non_empty(self.sessions?.slow_disk(member.id))?;
@@ -344,10 +345,10 @@ impl ManagerFacts<'_> {
         if self.progress.is_none() {
             return Some(match self.failures.get(&member.id) {
                 Some(failure) => format!(
-                    "no leader is in reach, and the manager that was asked does not reach this one: {}",
+                    "the manager that you queried can reach neither a leader nor this manager: {}",
                     failure.reason
                 ),
-                None => "no leader is in reach of the manager that was asked".to_owned(),
+                None => "the manager that you queried cannot reach a leader".to_owned(),
             });
         }
         if let Some(FollowerProgress { stall: Some(stall), .. }) = progress {
@@ -366,8 +367,8 @@ impl ManagerFacts<'_> {
             return None;
         }
         Some(match progress.and_then(|progress| non_empty(&progress.failure)) {
-            Some(failure) => format!("the leader does not reach it: {failure}"),
-            None => "the leader does not reach it".to_owned(),
+            Some(failure) => format!("the leader cannot reach it: {failure}"),
+            None => "the leader cannot reach it".to_owned(),
         })
     }
 
@@ -378,9 +379,9 @@ impl ManagerFacts<'_> {
         } else if votes_now == member.voter {
             None
         } else if member.voter {
-            Some("it votes once it has caught up and all other voters are in reach")
+            Some("it becomes a voter once it has caught up and all other voters are reachable")
         } else {
-            Some("it votes until the change is committed")
+            Some("it remains a voter until the change is committed")
         }
     }
 }

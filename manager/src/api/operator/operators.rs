@@ -73,7 +73,7 @@ pub(super) async fn create(
 fn check_recipients(role: keyhole_state::Role, scope: &Scope, recipients: &[String]) -> Reply<()> {
     match (role == keyhole_state::Role::Backup, recipients.len()) {
         (false, 0) => Ok(()),
-        (false, _) => Err(invalid("only the role backup has recipients; leave out --recipient")),
+        (false, _) => Err(invalid("--recipient applies only to the role backup")),
         (true, 1..=MAX_RECIPIENTS) if !scope.is_limited() => {
             BackupEncryption::recipients(recipients).map(drop).map_err(invalid)
         }
@@ -90,7 +90,7 @@ pub(super) async fn renew(
 ) -> Reply<v1::OperatorCertificate> {
     let id = by.subject().id().ok_or_else(|| {
         Status::failed_precondition(
-            "on a manager's own socket there is no operator's certificate to renew; use a context",
+            "there is no operator certificate to renew on a manager's local socket; use a context",
         )
     })?;
     let operator = manager
@@ -98,7 +98,7 @@ pub(super) async fn renew(
         .ok_or_else(|| rejected(&Rejection::UnknownOperator { id }))?;
     let public_key = csr_public_key(&request.csr).map_err(invalid)?;
     if public_key_digest(&public_key) != operator.public_key {
-        return Err(invalid("the request is for another key than the operator's"));
+        return Err(invalid("the certificate request does not match the operator's key"));
     }
     let not_after = clock::unix_seconds().saturating_add(operator.seconds);
     let caller_ca = manager.view_cluster(by, |_, cluster| {

@@ -35,8 +35,8 @@ impl ValueWarnings {
         let expires = expiry::value_expiry(value.as_slice(), expires_at_nanos);
         if expires.is_none() && has_unreadable_certificate(value.as_slice()) {
             let text = format!(
-                "{name} seems to have a certificate, but its end cannot be read; to be warned in time, give it \
-                 with 'keyhole secret apply --expires DATE'"
+                "{name} seems to contain a certificate, but its expiry date cannot be read; to be \
+                 warned before it expires, set the date with 'keyhole secret apply --expires DATE'"
             );
             self.extend([(id, text)]);
         }

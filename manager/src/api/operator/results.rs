@@ -78,7 +78,7 @@ pub(super) fn render_one<A: OperatorAction>(
         let input = pending
             .inputs
             .get(number)
-            .ok_or_else(|| internal("a template lacks an input", number))?;
+            .ok_or_else(|| internal("a template input is missing", number))?;
         open_stored(manager, by, input.key, &input.value)
     };
     let rendered = render_template(template, open).map_err(|error| match error {
@@ -86,7 +86,7 @@ pub(super) fn render_one<A: OperatorAction>(
         TemplateRenderError::Value(placeholder, fault) => {
             blocked_error(pending, placeholder, &fault)
         }
-        TemplateRenderError::Lock(error) => internal("cannot fill a template", error).into(),
+        TemplateRenderError::Lock(error) => internal("cannot render a template", error).into(),
     })?;
     let warnings = warnings(pending, &rendered);
     Ok((rendered.value, warnings))
@@ -99,7 +99,7 @@ fn warnings(pending: &PendingResult, rendered: &RenderedTemplate<'_>) -> Vec<Str
         }
         if is_one_terminated_line(&rendered.value) {
             return vec![format!(
-                "{field} ends with a newline, which programs get as a part of the value"
+                "{field} ends with a newline, which programs will read as part of the value"
             )];
         }
         return Vec::new();
@@ -128,7 +128,8 @@ fn refuse_empty_field(pending: &PendingResult) -> Result<(), RenderError> {
         return Ok(());
     };
     let reason = format!(
-        "{field} would become empty, and a service has it; if that is right, write it with --allow-empty"
+        "{field} would become empty, but a service uses it; if that is intended, write it with \
+         --allow-empty"
     );
     Err(RenderError::Blocked { template: pending.key.secret, input: input.key.secret, reason })
 }

@@ -46,7 +46,7 @@ pub(super) async fn rollback_many(
     request: v1::RollbackSecretsRequest,
 ) -> Reply<v1::SecretsChanged> {
     if request.items.is_empty() {
-        return Err(invalid("no secret to roll back was named"));
+        return Err(invalid("specify at least one secret to roll back"));
     }
     let mut requested = Vec::new();
     for item in &request.items {
@@ -124,7 +124,8 @@ fn exposure_warnings(state: &State, id: SecretId, version: Version) -> Vec<(Secr
         };
         let name = &secret.name;
         let warning = format!(
-            "version {version} of {name} {who}; if it may be in other hands, rotate it, and see 'keyhole audit exposed {option}'"
+            "version {version} of {name} {who}; if it may be compromised, rotate it and see \
+             'keyhole audit exposed {option}'"
         );
         warnings.push((id, warning));
     }

@@ -181,8 +181,8 @@ async fn begin_run(
 ) -> Reply<v1::RotateAtSourceReply> {
     if !adopt && manager.view(by, |state| state.is_unmanaged_secret(name)) {
         return Err(Status::failed_precondition(format!(
-            "secret {name} exists, and no rotator has made it: choose another name, or let the rotator \
-             replace its value with 'keyhole rotator check --adopt {name}'"
+            "secret {name} already exists and was not created by a rotator: choose another name, \
+             or let the rotator replace its value with 'keyhole rotator check --adopt {name}'"
         )));
     }
     let applied = propose_step(manager, by, name, SourceStep::Begin { name: name.clone() }).await?;
@@ -223,7 +223,7 @@ async fn revoke(
         }
         // Health comes last, because a program that has crashed holds no version.
         if reply.needed_by.is_empty() && !rollouts::are_healthy(manager, by, id).await {
-            reply.needed_by = "a service has yet to be healthy with the current version".to_owned();
+            reply.needed_by = "a service is not yet healthy with the current version".to_owned();
         }
     }
     if !only_ask && reply.needed_by.is_empty() {

@@ -87,7 +87,7 @@ pub(super) async fn rotate(
     request: v1::RotateSecretsRequest,
 ) -> Reply<v1::SecretsChanged> {
     if request.items.is_empty() {
-        return Err(invalid("no secret to rotate was named"));
+        return Err(invalid("specify at least one secret to rotate"));
     }
     let mut attempt = 1;
     loop {

@@ -26,7 +26,8 @@ pub(super) async fn apply(
 ) -> Result<v1::ServicesApplied, Status> {
     if request.prune && request.owner.is_empty() {
         return Err(invalid(
-            "--prune has to know which services are the file's: give it name = \"NAME\" as its first line",
+            "--prune needs to know which services belong to this file: add name = \"NAME\" as its \
+             first line",
         ));
     }
     if !request.owner.is_empty() {

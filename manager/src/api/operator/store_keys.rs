@@ -91,7 +91,7 @@ async fn reveal_unlock_key(
     manager.propose(by, Command::ShowUnlockKey).await?;
 
     let internal_error =
-        |error: &dyn std::fmt::Display| internal("cannot open the unlock key", error);
+        |error: &dyn std::fmt::Display| internal("cannot decrypt the unlock key", error);
     let (key, number) = manager.view_cluster(by, |_, cluster| {
         let key = open_unlock_key(manager, cluster).map_err(|error| internal_error(&error))?;
         Ok((key, cluster.store_keys.number))
@@ -118,7 +118,7 @@ async fn renew<A: Action>(
     for attempt in 1.. {
         let new = manager.view_cluster(by, |state, cluster| {
             new_store_keys(state, cluster, reason)
-                .map_err(|error| internal("cannot request new store keys", error))
+                .map_err(|error| internal("cannot request new database keys", error))
         })?;
         match manager.propose(by, Command::RenewStoreKeys(Box::new(new))).await {
             Ok(_) => break,

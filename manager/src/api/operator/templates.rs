@@ -42,7 +42,9 @@ pub(super) async fn apply(
     request: &v1::ApplySecretsRequest,
 ) -> Reply<v1::SecretsApplied> {
     if request.expires_at != 0 || !request.origin.is_empty() {
-        return Err(invalid("a template has no --expires: give it to its inputs"));
+        return Err(invalid(
+            "--expires does not apply to a template: set it on the template's inputs",
+        ));
     }
 
     let mut done = Replies::new();
@@ -129,7 +131,7 @@ fn report_partial_failure(error: Status, done: &Replies) -> Status {
         return error;
     }
     Status::aborted(format!(
-        "the command was done in part; repeat it to do the rest, which failed: {}",
+        "the command was only partly applied; run it again to apply the rest, which failed: {}",
         error.message()
     ))
 }
@@ -297,5 +299,5 @@ pub(super) fn new_template<A: OperatorAction>(
 }
 
 pub(super) fn copy_to_locked_memory(bytes: &[u8]) -> Reply<SecretBytes> {
-    SecretBytes::concat(&[bytes]).map_err(|error| internal("cannot fill a template", error))
+    SecretBytes::concat(&[bytes]).map_err(|error| internal("cannot render a template", error))
 }

@@ -39,7 +39,7 @@ impl SealingKey {
 
     pub(super) fn seal(&self, value_key: ValueKey, value: SecretBytes) -> Reply<SealedValue> {
         seal_value(&self.key, self.epoch, &self.cluster, value_key, value)
-            .map_err(|error| internal("cannot seal the value", error))
+            .map_err(|error| internal("cannot encrypt the value", error))
     }
 }
 
@@ -55,7 +55,8 @@ pub(super) fn open_sent(
     let input = input.ok_or_else(|| invalid(format!("secret {name}: no value was sent")))?;
     let opened = opener.open(&input_aad(operation, name), input).map_err(|error| {
         Status::failed_precondition(format!(
-            "the value of secret {name} does not open ({error}); if the manager has just restarted, run the command again"
+            "cannot decrypt the value sent for secret {name} ({error}); if the manager has just \
+             restarted, run the command again"
         ))
     })?;
     match (check_value_len(opened.len() as u64), empty) {
@@ -117,7 +118,7 @@ pub(super) fn open_stored<A: OperatorAction>(
     value_key: ValueKey,
     sealed: &SealedValue,
 ) -> Reply<SecretBytes> {
-    let internal_error = |error: &dyn Display| internal("cannot open a stored value", error);
+    let internal_error = |error: &dyn Display| internal("cannot decrypt a stored value", error);
     let (cluster, key) = manager.view_cluster(by, |_, cluster| {
         Ok((cluster.id, manager.keyring.key(cluster, sealed.epoch)))
     })?;

@@ -61,7 +61,7 @@ pub(super) async fn complete(
     let more = notes.len().saturating_sub(MAX_NOTES);
     answer.notes.extend(notes.into_values().take(MAX_NOTES));
     if more > 0 {
-        answer.notes.push(format!("{more} more secrets are still in use for such reasons"));
+        answer.notes.push(format!("{more} more secrets are still in use for similar reasons"));
     }
     Ok(())
 }
@@ -103,20 +103,21 @@ fn first_versions_of_values(
 
 fn note(name: &str, is_result: bool, reason: StillInUse) -> String {
     let advice = if is_result {
-        "change that in its input, unless it is no secret, such as a user name"
+        "rotate the template's input, unless that input is not sensitive, such as a user name"
     } else {
-        "rotate it to a new one"
+        "rotate it to a new value"
     };
     match reason {
         StillInUse::SameValue { version, exposed } => {
             format!("{name}: version {version} has the same value as version {exposed}; {advice}")
         }
         StillInUse::NeverChanged(exposed) => format!(
-            "{name}: all stored versions have one value, which may be that of version {exposed}; {advice}"
+            "{name}: all stored versions have the same value, which may be the value of version \
+             {exposed}; {advice}"
         ),
         StillInUse::Held(exposed) => {
             format!(
-                "{name}: something may still have version {exposed}; see 'keyhole secret status {name}'"
+                "{name}: version {exposed} may still be in use; see 'keyhole secret status {name}'"
             )
         }
     }

@@ -251,19 +251,21 @@ impl<'a> Rows<'a> {
     }
 }
 
-const UNANSWERED: &str = "its node does not tell what was read";
+const UNANSWERED: &str = "its node has not reported its reads";
 
 /// Why the version of a holder is unknown. `None` if it is known.
 fn doubt(holder: &Holder, reported: Option<&v1::SecretReads>) -> Option<String> {
     let text = match &holder.reason {
         Reason::Process(process) => {
             let reason = match process.version.err()? {
-                UnknownVersion::Pruned => "has a version of its file whose inputs are not known",
-                UnknownVersion::Restored => "has read before the restore",
+                UnknownVersion::Pruned => {
+                    "has a file that was rendered from unknown versions of its inputs"
+                }
+                UnknownVersion::Restored => "read the secret before the cluster was restored",
                 UnknownVersion::Unrecorded if process.kind == HoldKind::Open => {
                     "has a file open from before its node was stopped"
                 }
-                UnknownVersion::Unrecorded => "is older than its node's record of reads",
+                UnknownVersion::Unrecorded => "started before its node began to record reads",
             };
             return Some(match process.pid {
                 Some(pid) => format!("{}, pid {pid}, {reason}", process.program),
@@ -276,7 +278,7 @@ fn doubt(holder: &Holder, reported: Option<&v1::SecretReads>) -> Option<String> 
         {
             "its node is too old to find all processes"
         }
-        Reason::Unchecked => "its node could not look at all processes",
+        Reason::Unchecked => "its node could not inspect all processes",
         Reason::Revocation { .. } => "the node has not confirmed the revocation",
         Reason::OfflineCache => "the node may start a task from its cache",
         Reason::OfflineTask | Reason::Unanswered => UNANSWERED,
