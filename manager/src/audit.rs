@@ -120,11 +120,13 @@ impl Default for AuditConfig {
 #[derive(Debug, thiserror::Error)]
 pub enum AuditCloseError {
     #[error(
-        "the last lines of the audit ({lines}) could not be written to {file}: {reason}; make room there, or fix the disk"
+        "the last lines of the audit log ({lines}) could not be written to {file}: {reason}; free \
+         up space, or repair the disk"
     )]
     Lines { lines: u64, file: String, reason: io::Error },
     #[error(
-        "the last lines of the audit may not be on the disk, because {file} could not be synced: {reason}; check the disk"
+        "the last lines of the audit log may not be on the disk, because {file} could not be \
+         synced: {reason}; check the disk"
     )]
     Sync { file: String, reason: io::Error },
 }
@@ -174,7 +176,9 @@ impl AuditLog {
                 }
                 Err(RecvTimeoutError::Timeout) => warn_disk_unresponsive(&dir.display()),
                 Err(RecvTimeoutError::Disconnected) => {
-                    return Err(io::Error::other("the thread of the audit ended unexpectedly"));
+                    return Err(io::Error::other(
+                        "the audit log's writer thread exited unexpectedly",
+                    ));
                 }
             }
         }
@@ -234,7 +238,7 @@ impl AuditLog {
                         lines.push(line::unknown(index));
                         tracing::error!(
                             index,
-                            "the audit has a line for a change that the store does not have"
+                            "the audit log records a change that is not in the database"
                         );
                     }
                 }
@@ -382,7 +386,7 @@ impl AuditLog {
             return inner.write_error.as_ref().map(ToString::to_string);
         }
         let since = clock::rfc3339_ago(silent);
-        Some(format!("the disk of {} has not answered since {since}", inner.file))
+        Some(format!("the disk of {} has not responded since {since}", inner.file))
     }
 
     /// How many requests were refused since this process started.
@@ -411,7 +415,7 @@ impl AuditLog {
         let write_error = inner.write_error.take();
         let sync_error = inner.sync_error.take();
         if !inner.is_idle() {
-            let reason = io::Error::new(io::ErrorKind::TimedOut, "the disk does not answer");
+            let reason = io::Error::new(io::ErrorKind::TimedOut, "the disk is not responding");
             return Err(match lines {
                 0 => AuditCloseError::Sync { file, reason },
                 _ => AuditCloseError::Lines { lines, file, reason },
@@ -485,7 +489,7 @@ pub(crate) fn last_checkpoint(state: &State, member: u64) -> ChainHead {
 }
 
 fn warn_disk_unresponsive(path: &impl std::fmt::Display) {
-    tracing::warn!(place = %path, "the disk of the audit does not answer; the manager waits for it before it starts");
+    tracing::warn!(place = %path, "the audit log's disk is not responding; the manager will start when it responds");
 }
 
 /// Limits how many refusals get a line. This is a token bucket: each line takes a token, and new

@@ -25,7 +25,7 @@ use crate::authz::{Action, Authorized};
 use crate::manager::Manager;
 use crate::peer_reports::ClusterSessions;
 
-const OLDER_RELEASE: &str = "runs a release before 0.4, which cannot answer this question";
+const OLDER_RELEASE: &str = "runs a release before 0.4, which does not support this query";
 
 pub(crate) async fn query_cluster<A: Action>(
     manager: &Manager,
@@ -109,11 +109,11 @@ fn answer_or_gap(
             return answer;
         }
         Err(status) => {
-            tracing::debug!(member, why = status.message(), "a manager's audit is not known");
+            tracing::debug!(member, why = status.message(), "cannot query a manager's audit log");
             match status.code() {
                 Code::Unimplemented => "runs a release before 0.3",
                 Code::InvalidArgument => OLDER_RELEASE,
-                _ => "does not answer",
+                _ => "is unreachable",
             }
         }
     };
@@ -154,7 +154,7 @@ fn removed_manager_gap<A: Action>(
     if !needs_all_managers(query) || removed_at < since {
         return None;
     }
-    Some(gap(until, "a manager was removed, and its audit with it"))
+    Some(gap(until, "a manager was removed, so its audit log is unavailable"))
 }
 
 /// Keeps one row per change, oldest first.
@@ -210,7 +210,7 @@ async fn silent_node_gaps<A: Action>(
             // Managers before 0.4 do not report the level of a session, and cluster level 0 stores
             // none.
             let reason = if !session.connected {
-                "is not connected, and may have reads to report"
+                "is offline, and may have unreported reads"
             } else if session.peer.level.max(node.level) < min_level::REPORTED_READS {
                 "runs a release before 0.3, which reports no reads"
             } else {
@@ -223,7 +223,7 @@ async fn silent_node_gaps<A: Action>(
     for (reason, names) in silent {
         let text = match names.len() - 1 {
             0 => format!("node {} {reason}", names[0]),
-            more => format!("node {}, like {more} more, {reason}", names[0]),
+            more => format!("node {} (like {more} more) {reason}", names[0]),
         };
         gaps.push(gap(Gap::ALWAYS, text));
     }

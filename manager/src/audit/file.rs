@@ -231,10 +231,7 @@ impl AuditFile {
 
     fn abandon_file(&mut self) -> io::Result<()> {
         let file = self.name();
-        tracing::error!(
-            file,
-            "the audit's file was moved or removed; the audit continues in a new file"
-        );
+        tracing::error!(file, "the audit log file was moved or removed; continuing in a new file");
         self.next_file()
     }
 

@@ -42,7 +42,7 @@ impl Log for AuditFiles {
             expected = expected.saturating_sub(1);
         }
         if expected > 0 {
-            let gap = Gap::new(began, Missing::All, "no longer has its older files");
+            let gap = Gap::new(began, Missing::All, "no longer has its older audit log files");
             if let Some(item) = pick(Entry::Gap(gap)) {
                 // The scan is over, whatever the visitor returns.
                 let _ = visit(item);
@@ -60,7 +60,8 @@ fn scan_file(
     ended: u64,
     keep: &mut impl FnMut(Entry),
 ) -> io::Result<u64> {
-    let damaged = |until| Entry::Gap(Gap::new(until, Missing::All, "has damaged lines"));
+    let damaged =
+        |until| Entry::Gap(Gap::new(until, Missing::All, "has damaged lines in its audit log"));
     let mut reader = open(path)?;
     let mut bytes = Vec::new();
     let mut began = None;

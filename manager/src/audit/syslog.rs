@@ -42,7 +42,7 @@ impl Syslog {
         let dropped = std::mem::take(&mut self.dropped);
         if dropped > 0 {
             let socket = self.path.display();
-            tracing::warn!(dropped, %socket, "syslog did not take lines of the audit; the files have them");
+            tracing::warn!(dropped, %socket, "syslog did not accept some audit events; they are still in the audit log files");
         }
     }
 }

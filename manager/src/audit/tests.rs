@@ -129,7 +129,7 @@ fn logging_continues_in_a_new_file_after_a_move() {
     fs::remove_file(&second).unwrap();
     audit.record_applied([&record(8)]);
     let (problems, _) = verified(dir.path(), &[checkpoint(&audit)]);
-    assert!(problems.len() == 1 && problems[0].contains("audit-000002.jsonl are not there"));
+    assert!(problems.len() == 1 && problems[0].contains("audit-000002.jsonl were not found"));
 }
 
 /// A problem in a file stays there forever. So operators may later check only the newer files. The
@@ -149,7 +149,9 @@ fn selected_files_that_end_before_a_checkpoint_get_a_note() {
         verifier.finish()
     };
     let cut = verify(&before);
-    assert!(cut.problems.is_empty() && cut.notes[0].what.contains("if no later file is left out"));
+    assert!(
+        cut.problems.is_empty() && cut.notes[0].what.contains("unless you omitted a later file")
+    );
     assert!(verify(&fs::read(&file).unwrap()).notes.is_empty());
 }
 
@@ -182,7 +184,7 @@ fn a_file_of_a_newer_format_is_neither_verified_nor_appended_to() {
     assert_eq!(second.lines().count(), 2, "the file's and one change's: {second}");
     let (problems, notes) = verified(dir.path(), &[]);
     assert_eq!((problems.len(), notes.len()), (1, 0), "{problems:?}");
-    let message = "audit-000001.jsonl:1: it is of format 2, and this keyhole";
+    let message = "audit-000001.jsonl:1: the file has format 2, but keyhole";
     assert!(problems[0].starts_with(message) && problems[0].contains("formats up to 1"));
 }
 
@@ -226,7 +228,7 @@ fn a_torn_last_line_does_not_swallow_the_next() {
     assert_eq!((&last["index"], &last["seq"]), (&6.into(), &4.into()));
     let (problems, notes) = verified(dir.path(), &[checkpoint(&audit)]);
     assert!(problems.is_empty(), "{problems:?}");
-    assert!(notes.len() == 1 && notes[0].contains("jsonl:3: a piece of a line"), "{notes:?}");
+    assert!(notes.len() == 1 && notes[0].contains("jsonl:3: an incomplete line"), "{notes:?}");
     // The next line has the hash of the piece, so a change of the piece is found.
     fs::write(&file, text.replace("{\"index\":6,\"at\":\"20\n", "{\"index\":7,\"at\":\"20\n"))
         .unwrap();
@@ -376,7 +378,7 @@ fn a_disk_that_hangs_delays_one_line_and_gets_all_lines_later() {
     assert!(began.elapsed() < DISK_TIMEOUT * 2, "only the first one waited");
     wait_until("operators to be told", || audit.write_error().is_some());
     let message = audit.write_error().unwrap();
-    assert!(message.contains("audit-000001.jsonl has not answered since 20"), "{message}");
+    assert!(message.contains("audit-000001.jsonl has not responded since 20"), "{message}");
     let lost = audit.close().unwrap_err().to_string();
     assert!(began.elapsed() < CLOSE_TIMEOUT * 2 && lost.contains("audit (998) could"), "{lost}");
     drop(hanging);
@@ -539,7 +541,7 @@ fn tampering_is_detected_and_located() {
     edit(dir.path(), last(dir.path()).0, |l| drop(l.pop()));
     assert_eq!(verified(dir.path(), &heads[..5]), INTACT, "as far as it was noted");
     let (problems, _) = verified(dir.path(), &heads);
-    assert!(problems[0].contains("cut off: the files end at line"), "{problems:?}");
+    assert!(problems[0].contains("truncated: the files end at line"), "{problems:?}");
 }
 
 #[test]
@@ -550,7 +552,7 @@ fn a_recreated_chain_does_not_match_the_checkpoints() {
     history(dir.path());
     let (problems, _) = verified(dir.path(), &heads);
     assert_eq!(problems.len(), 1, "{problems:?}");
-    assert!(problems[0].contains("it is not the line"), "{problems:?}");
+    assert!(problems[0].contains("does not match the checkpoint"), "{problems:?}");
     assert_eq!(verified(dir.path(), &[]), INTACT, "nothing tells of it but the cluster");
 }
 
@@ -627,7 +629,7 @@ fn a_forged_change_at_the_end_silences_no_later_one_and_is_found() {
         assert_eq!(indexes, [4, 5, index, 6, 7, 8, 9]);
         let (problems, _) = verified(dir.path(), &[checkpoint(&audit)]);
         assert_eq!(problems.len(), 1, "{problems:?}");
-        assert!(problems[0].contains(&format!("not have the change of index {index},")));
+        assert!(problems[0].contains(&format!("index {index} is in the audit log, but not in")));
     }
 }
 

@@ -175,7 +175,8 @@ impl Verifier {
                 Err(error) if error.kind() == io::ErrorKind::InvalidData => {
                     self.report_stray();
                     self.report_problem(format!(
-                        "the compressed file cannot be read after this line, because it was changed or cut off: {error}"
+                        "the compressed file cannot be read after this line, because it was \
+                         changed or truncated: {error}"
                     ));
                     return Ok(());
                 }
@@ -199,7 +200,7 @@ impl Verifier {
                 self.note_stray(
                     stray,
                     &format!(
-                        "a piece of a line: the {} is writing it, or was interrupted",
+                        "an incomplete line: the {} is still writing it, or was interrupted",
                         self.kind
                     ),
                 );
@@ -207,12 +208,15 @@ impl Verifier {
             _ => self.report_stray(),
         }
         if self.first.is_none() {
-            self.report_problem("there is no line of an audit in it");
+            self.report_problem("it contains no audit log lines");
         }
         self.check_truncation();
         if self.is_node() && self.checkpoints.is_some() && self.report.matching == 0 {
             self.location.line = 0;
-            self.report_problem("no checkpoint is about these lines; the managers to which the node was connected have them");
+            self.report_problem(
+                "no checkpoint covers these lines; the checkpoints are on the \
+                 managers that the node was connected to",
+            );
         }
         self.report_gap();
         self.report
@@ -228,13 +232,13 @@ impl Verifier {
             let reason =
                 if self.is_node() { "to make room for new ones" } else { "(--audit-keep)" };
             let what = format!(
-                "by its own account, the {} has removed lines 1 to {to} of the chain {reason}",
+                "the log states that the {} removed lines 1 to {to} of the chain {reason}",
                 self.kind
             );
             if self.allows_removal {
                 self.report.notes.insert(0, Finding { file, line, what });
             } else {
-                let what = what + "; if it has this option, verify with --allow-removed";
+                let what = what + "; if that is expected, verify with --allow-removed";
                 self.report.problems.insert(after, Finding { file, line, what });
             }
         } else {
@@ -287,8 +291,8 @@ impl Verifier {
         {
             self.is_newer_format = true;
             self.report_problem(format!(
-                "it is of format {}, and this keyhole {} reads formats up to {FORMAT}: its lines were not checked; \
-                 verify them with the keyhole that wrote them",
+                "the file has format {}, but keyhole {} reads only formats up to {FORMAT}: its \
+                 lines were not checked; verify them with the version that wrote them",
                 start.format,
                 env!("CARGO_PKG_VERSION")
             ));
@@ -319,7 +323,8 @@ impl Verifier {
                     self.note_stray(
                         Some(stray),
                         &format!(
-                            "a piece of a line that an interrupted {} left; a later line says so",
+                            "an incomplete line left by an interrupted {}, as a later line \
+                             confirms",
                             self.kind
                         ),
                     );
@@ -328,7 +333,8 @@ impl Verifier {
                     self.stray = other;
                     self.report_stray();
                     self.report_problem(
-                        "it reports a piece of a line before it, which is missing or was changed",
+                        "this line refers to an incomplete line before it, which is missing or was \
+                         changed",
                     );
                 }
             },
@@ -342,8 +348,9 @@ impl Verifier {
             Some(MetaLine::Unknown(unknown)) => {
                 self.report_stray();
                 self.report_problem(format!(
-                    "the manager found here that its store does not have the change of index {}, which has an earlier \
-                     line: somebody inserted that line, or restored an older store",
+                    "the manager found here that the change of index {} is in the audit log, but \
+                     not in its database: either that line was inserted, or an older database was \
+                     restored",
                     unknown.index
                 ));
             }
@@ -351,7 +358,8 @@ impl Verifier {
                 self.report_stray();
                 let Location { file, line } = self.location.clone();
                 let what = format!(
-                    "the changes of index {} to {} came in a snapshot: other managers' audits have them",
+                    "the changes of index {} to {} came in a snapshot: see the other managers' \
+                     audit logs",
                     skipped.from, skipped.to
                 );
                 self.report.notes.push(Finding { file, line, what });
@@ -395,18 +403,19 @@ impl Verifier {
                 self.checkpoints.as_ref().map(|checkpoints| checkpoints.get(&start.manager));
             match checkpoints {
                 Some(Some(heads)) => {
-                    self.heads = heads.iter().map(|checkpoint| (checkpoint.head.seq, *checkpoint)).collect();
+                    self.heads =
+                        heads.iter().map(|checkpoint| (checkpoint.head.seq, *checkpoint)).collect();
                 }
                 Some(None) => self.report_problem(format!(
-                    "the cluster that was asked does not know manager {} of cluster {}; use --offline to check \
-                     only the files",
+                    "the cluster that you queried has no manager {} of cluster {}; use --offline \
+                     to check only the files",
                     start.manager, start.cluster
                 )),
                 None => {}
             }
         } else if self.report.writer != start.manager {
             self.report_problem(format!(
-                "from here on it is the audit of another manager, {}",
+                "the lines from here on belong to the audit log of another manager, {}",
                 start.manager
             ));
         }
@@ -430,7 +439,8 @@ impl Verifier {
                 match previous {
                     Some(previous) => computed = line.hash_after(&previous),
                     None => self.report_problem(
-                        "the first line does not name the previous line, so it cannot be verified",
+                        "the first line cannot be verified, because it does not include the \
+                         previous line's hash",
                     ),
                 }
                 if computed != hash {
@@ -479,10 +489,11 @@ impl Verifier {
                 self.rewritten = true;
                 let since = match &self.report.newest {
                     Some(good) => format!("after line {} of the chain", good.head.seq),
-                    None => "somewhere before".to_owned(),
+                    None => "at or before this line".to_owned(),
                 };
                 self.report_problem(format!(
-                    "it is not the line {} that was there at {}: the files were rewritten {since}",
+                    "line {} of the chain does not match the checkpoint from {}: the files were \
+                     rewritten {since}",
                     checkpoint.head.seq,
                     format_time(checkpoint.at)
                 ));
@@ -501,15 +512,15 @@ impl Verifier {
         };
         let at = format_time(checkpoint.at);
         if self.has_all_files {
-            let what = "cut off: the files end";
+            let what = "truncated: the files end";
             self.report_problem(format!(
-                "{what} at line {last} of the chain, and line {seq} was there at {at}"
+                "{what} at line {last} of the chain, but line {seq} existed at {at}"
             ));
         } else {
             // This is only a note, because the operator may have left out later files on purpose.
             let what = format!(
-                "these files end at line {last} of the chain, and line {seq} was there at {at}: if no later file is left \
-                 out, they were cut off"
+                "these files end at line {last} of the chain, but line {seq} existed at {at}: \
+                 unless you omitted a later file, the log was truncated"
             );
             let Location { file, line } = self.location.clone();
             self.report.notes.push(Finding { file, line, what });
@@ -528,8 +539,8 @@ fn describe_missing(from: u64, to: u64, expected: u32, file: u32) -> String {
     let last = file.saturating_sub(1);
     let files = match expected {
         first if first > last => String::new(),
-        first if first == last => format!("; {} is not there", file_name(first)),
-        first => format!("; {} to {} are not there", file_name(first), file_name(last)),
+        first if first == last => format!("; {} was not found", file_name(first)),
+        first => format!("; {} to {} were not found", file_name(first), file_name(last)),
     };
     format!("{lines} missing before it{files}")
 }

@@ -59,7 +59,7 @@ impl AuditWriter {
         if request.sync
             && let Err(error) = self.file.reopen_if_moved()
         {
-            tracing::error!(%error, "the audit's file is gone, and a new file cannot be created");
+            tracing::error!(%error, "the audit log file is missing, and a new file cannot be created");
         }
         self.flush();
         if request.sync {
@@ -78,7 +78,7 @@ impl AuditWriter {
             Ok(already_logged) => self.shared.lock().already_logged = already_logged,
             Err(error) => {
                 let file = self.file.name();
-                tracing::error!(%error, file, "cannot read the audit; its last changes may get a second line");
+                tracing::error!(%error, file, "cannot read the audit log; the latest changes may be logged twice");
             }
         }
     }
@@ -94,7 +94,8 @@ impl AuditWriter {
             tracing::error!(
                 last,
                 noted = seq,
-                "lines of the audit are missing: its files were cut, or restored from an old copy"
+                "lines of the audit log are missing: its files were truncated, or restored from an \
+                 old copy"
             );
             self.file.skip_to(seq);
             self.shared.lock().pending.push_front(line::missing(last + 1, seq).into());
@@ -102,13 +103,13 @@ impl AuditWriter {
         }
         match self.file.find_line(seq) {
             Ok(Some(line)) if line.hash != hash => {
-                tracing::error!(line = seq, "lines of the audit have been changed");
+                tracing::error!(line = seq, "lines of the audit log have been changed");
                 self.shared.lock().pending.push_front(line::rewritten(seq).into());
             }
             Ok(_) => {}
             Err(error) => {
                 let file = self.file.name();
-                tracing::error!(%error, file, "cannot compare the audit with its last checkpoint in the cluster");
+                tracing::error!(%error, file, "cannot compare the audit log with its last checkpoint in the cluster");
             }
         }
     }
@@ -147,7 +148,7 @@ impl AuditWriter {
             (lost, inner.write_error.take().is_some())
         };
         if had_failed {
-            tracing::warn!(lost, "the audit can be written again");
+            tracing::warn!(lost, "the audit log is writable again");
         }
         if lost > 0 {
             self.flush();
@@ -165,7 +166,7 @@ impl AuditWriter {
     fn record_failure(&self, error: io::Error) {
         if self.shared.lock().write_error.is_none() {
             let file = self.file.name();
-            tracing::error!(%error, file, "cannot write the audit; its lines wait in memory");
+            tracing::error!(%error, file, "cannot write the audit log; buffering events in memory");
         }
         let mut inner = self.shared.lock();
         inner.write_error = Some(error);
@@ -180,7 +181,7 @@ impl AuditWriter {
         let synced = file.sync_data();
         if let Err(error) = &synced {
             let file = self.file.name();
-            tracing::error!(%error, file, "cannot sync the audit");
+            tracing::error!(%error, file, "cannot sync the audit log");
         }
         let mut inner = self.shared.lock();
         if synced.is_ok() {
@@ -197,7 +198,7 @@ impl AuditWriter {
         };
         if let Err(error) = done {
             let dir = self.file.dir().display();
-            tracing::warn!(%error, folder = %dir, "cannot compress or remove old files of the audit; trying again in a minute");
+            tracing::warn!(%error, folder = %dir, "cannot compress or remove old audit log files; retrying in a minute");
         }
     }
 
@@ -215,11 +216,7 @@ impl AuditWriter {
         File::open(self.file.dir())?.sync_all()?;
         let files = expired.files.len();
         let line = expired.last_line;
-        tracing::info!(
-            files,
-            line,
-            "removed old files of the audit, up to this line (--audit-keep)"
-        );
+        tracing::info!(files, line, "removed old audit log files up to this line (--audit-keep)");
         Ok(())
     }
 }

@@ -83,7 +83,7 @@ pub(crate) async fn query_local<A: Action>(
         }
     };
     if !is_written {
-        answer.gaps.push(gap(Gap::ALWAYS, "cannot write its newest lines"));
+        answer.gaps.push(gap(Gap::ALWAYS, "cannot write its latest audit events"));
     }
     Ok(answer)
 }
@@ -100,7 +100,7 @@ fn prepare(state: &State, request: &v1::AuditQuestion) -> Result<QueryInput, Sta
         AuditKind::Access => QueryInput::Access(DeliverySnapshot::from_state(state, None)),
         AuditKind::Tail => QueryInput::Tail,
         AuditKind::Unspecified => {
-            return Err(invalid("this manager does not know the question; upgrade it"));
+            return Err(invalid("this manager does not support this query; upgrade it"));
         }
     })
 }
@@ -112,7 +112,7 @@ async fn spawn_scan<T: Send + 'static>(
         .await
         .map_err(io::Error::other)
         .flatten()
-        .map_err(|error| internal("cannot read the audit", error))
+        .map_err(|error| internal("cannot read the audit log", error))
 }
 
 fn non_empty(text: &str) -> Option<String> {

@@ -125,7 +125,7 @@ fn a_decompression_bomb_is_read_in_bounded_chunks() {
     }
     assert_eq!(bytes, 100 << 20);
     let (problems, _) = verified(dir.path(), &[]);
-    assert!(problems[0].contains("no line of an audit"), "{problems:?}");
+    assert!(problems[0].contains("no audit log lines"), "{problems:?}");
 }
 
 #[test]
