@@ -132,7 +132,7 @@ pub async fn run(config: ManagerConfig) -> Result<(), StartError> {
     if let Err(StartError::Removed { reason, .. }) = &result
         && let Err(error) = fs::write(&marker, format!("{reason}\n"))
     {
-        tracing::warn!(%error, file = %marker.display(), "systemd may start this removed manager again");
+        tracing::warn!(%error, file = %marker.display(), "cannot write the removal marker, so systemd may restart this removed manager");
     }
     result
 }
@@ -156,7 +156,7 @@ async fn serve_until(
 /// terminal is closed, after logs were rotated, or from `systemctl reload`.
 async fn ignore_sighup(mut hangups: Signal) {
     while hangups.recv().await.is_some() {
-        tracing::info!("SIGHUP: nothing to reload; the manager goes on");
+        tracing::info!("SIGHUP: nothing to reload; the manager keeps running");
     }
 }
 
@@ -294,8 +294,8 @@ fn spawn_background_tasks(
     let locations = KeyLocations { file: config.kek(), dir: config.data_dir.clone(), wrapped };
     if let Some(wrapped) = locations.wrapped.clone() {
         manager.has_unlock_program.store(true, Ordering::Relaxed);
-        let untested =
-            "may stay locked after a restart, because its unlock program has not answered yet";
+        let untested = "may stay locked after a restart, because its auto-unlock program has not responded \
+             yet";
         *manager.unlock_error.lock() = unlocked_by_operator.then(|| untested.to_owned());
         tasks.spawn(maintain_wrapped_key(manager.clone(), by(), wrapped));
     }
@@ -315,7 +315,7 @@ fn spawn_background_tasks(
 
 fn assemble(opened: OpenedStore) -> Result<Arc<Manager>, StartError> {
     let input =
-        ReceiverKeyPair::generate().map_err(|e| StartError::system("make the input key", e))?;
+        ReceiverKeyPair::generate().map_err(|e| StartError::system("generate the input key", e))?;
     let OpenedStore { replica, keyring, own, audit, tls, kubernetes, .. } = opened;
     Ok(Arc::new(Manager::new(own, replica, audit, keyring, input, tls, kubernetes)))
 }

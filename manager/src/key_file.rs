@@ -47,7 +47,11 @@ impl KeyFile {
             return current;
         }
         if let Err(error) = self.promote_next(sealed) {
-            tracing::warn!(%error, "the store opens with the next key file now; replace the present key file with it");
+            tracing::warn!(
+                %error,
+                "the database now uses the .next key file; move that file over the current key \
+                 file"
+            );
         }
         Ok(next)
     }
@@ -153,7 +157,8 @@ fn ensure_replaceable(file: &Path) -> io::Result<()> {
     } else {
         Err(io::Error::new(
             io::ErrorKind::ResourceBusy,
-            "the file itself is a mount point, so it cannot be replaced: mount its folder instead",
+            "the file itself is a mount point, so it cannot be replaced: mount its directory \
+             instead",
         ))
     }
 }

@@ -47,7 +47,11 @@ pub(super) fn ensure_empty(dir: &Path, kek: &Path) -> Result<(), StartError> {
     }
     let mode = fs::metadata(dir).map_err(read_error)?.mode() & 0o777;
     if mode & 0o077 != 0 {
-        tracing::warn!(folder = %dir.display(), "the data folder is open to others (mode {mode:04o}); chmod 700 it");
+        tracing::warn!(
+            folder = %dir.display(),
+            "the data directory is accessible to other users (mode {mode:04o}); run chmod 700 on \
+             it"
+        );
     }
     Ok(())
 }
@@ -78,7 +82,7 @@ pub(super) fn open_audit_log(config: &ManagerConfig) -> Result<Arc<AuditLog>, St
     let dir = config.data_dir.join("audit");
     AuditLog::open(&dir, &config.audit)
         .map(Arc::new)
-        .map_err(|e| dir_error("keep the audit in", &dir, e))
+        .map_err(|e| dir_error("open the audit log in", &dir, e))
 }
 
 /// A Raft observer that writes each applied change to the audit log.
@@ -96,7 +100,7 @@ pub(super) fn own_hostname() -> String {
 
 pub(super) fn random<const N: usize>() -> Result<[u8; N], StartError> {
     let mut bytes = [0; N];
-    getrandom::fill(&mut bytes).map_err(|e| StartError::system("draw random bytes", e))?;
+    getrandom::fill(&mut bytes).map_err(|e| StartError::system("generate random bytes", e))?;
     Ok(bytes)
 }
 

@@ -19,24 +19,25 @@ pub enum StartError {
     /// The cluster admitted this manager, but the manager stopped before it had stored its keys and
     /// its certificate.
     #[error(
-        "the data folder {dir} is incomplete, because a join was interrupted; empty it, remove manager {manager} \
-         with 'keyhole manager rm', and join again"
+        "the data directory {dir} is incomplete, because a join was interrupted; empty it, remove \
+         manager {manager} with 'keyhole manager rm', and join again"
     )]
     HalfJoined { dir: String, manager: String },
     #[error(
-        "this manager ({manager}) was removed from the cluster: {reason}; to join again, empty the data folder and start it \
-         with --join, or in Kubernetes, delete its volume's claim and its pod"
+        "this manager ({manager}) was removed from the cluster: {reason}; to join again, empty the \
+         data directory and start the manager with --join, or in Kubernetes, delete its \
+         PersistentVolumeClaim and its pod"
     )]
     Removed { manager: String, reason: String },
     #[error(
-        "--force-new-cluster: nothing was changed in {dir}: {reason}; use this option on one manager, and only when \
-         most of the others are lost for good"
+        "--force-new-cluster: nothing was changed in {dir}: {reason}; use this option on one \
+         manager, and only when most of the others are permanently lost"
     )]
     NotForced { dir: String, reason: String },
     #[error(
-        "a manager of the same cluster runs at {address}, so this restored manager does not start: nodes would leave that \
-         cluster; stop the other managers for good first, or, if you want both clusters, start this one once with \
-         --force-new-cluster"
+        "cannot start this restored manager: a manager of the same cluster runs at {address}, and \
+         its nodes would switch to this manager; shut down the old managers permanently, or, to \
+         keep both clusters, start this manager once with --force-new-cluster"
     )]
     PreviousClusterRunning { address: String },
     #[error("--cert-expiry: {0}")]
@@ -45,33 +46,37 @@ pub enum StartError {
     Port(#[from] PortError),
     #[error(transparent)]
     Socket(#[from] SocketError),
-    #[error("cannot {doing} the data folder {dir}: {source}; check --data-dir and its owner")]
+    #[error("cannot {doing} the data directory {dir}: {source}; check --data-dir and its owner")]
     Dir { doing: &'static str, dir: String, source: io::Error },
-    #[error("--init: the data folder {dir} is not empty (it has {found}); give an empty one")]
+    #[error(
+        "--init: the data directory {dir} is not empty (it contains {found}); use an empty \
+         directory"
+    )]
     NotEmpty { dir: String, found: String },
-    #[error("the data folder {dir} is only partly initialised; start again with --init")]
+    #[error("the data directory {dir} is only partly initialised; start again with --init")]
     HalfInitialised { dir: String },
     #[error(transparent)]
     Key(#[from] KeyError),
     #[error(transparent)]
     Store(#[from] StoreError),
-    #[error("this manager stopped and lost lines of its audit: {0}")]
+    #[error("this manager lost audit events when it stopped: {0}")]
     Audit(#[from] AuditCloseError),
     #[error(
-        "this machine's clock says {now}, but the cluster's CA is valid from {from} to {until}; set the clock and start \
-         again. If the clock is right, the CA expired while all managers were off: see 'When a root CA expires' in \
-         docs/KEYS.md"
+        "this machine's clock says {now}, but the cluster's CA is valid from {from} to {until}; \
+         set the clock and start again. If the clock is right, the CA expired while all managers \
+         were down: see 'When a root CA expires' in docs/KEYS.md"
     )]
     Clock { now: String, from: String, until: String },
-    #[error("cannot make this manager's certificate: {reason}")]
+    #[error("cannot create this manager's certificate: {reason}")]
     Certificate { reason: String },
     #[error("cannot {doing}: {reason}")]
     System { doing: &'static str, reason: String },
     #[error("{0}")]
     AheadOfCluster(String),
     #[error(
-        "another copy of this manager runs at {address}, so this one serves nobody; to move the manager here, stop the \
-         other copy and restart this one; for one more manager, empty this data folder and start it with --join"
+        "another copy of this manager runs at {address}, so this copy refuses all requests; to \
+         move the manager here, stop the other copy and restart this one; to add a manager, empty \
+         this data directory and start with --join"
     )]
     Duplicate { address: String },
     #[error("{0}")]
@@ -84,7 +89,7 @@ impl StartError {
     }
 
     pub(super) fn key_generation(error: impl std::fmt::Display) -> Self {
-        Self::system("make the cluster's keys", error)
+        Self::system("generate the cluster's keys", error)
     }
 
     pub(super) fn token(file: &std::path::Path, reason: &dyn std::fmt::Display) -> Self {
@@ -109,7 +114,7 @@ impl From<crate::raft::StartError> for StartError {
         use crate::raft::StartError as Raft;
         match error {
             Raft::Store(error) => Self::Store(error),
-            Raft::Content(error) => Self::system("decode the store", error),
+            Raft::Content(error) => Self::system("decode the database", error),
             Raft::Raft(reason) => Self::system("start Raft", reason),
         }
     }

@@ -48,12 +48,12 @@ pub(super) async fn force_new_cluster(
             .collect();
         (state.members().get(&id).cloned(), others)
     });
-    let member = member.ok_or_else(|| not_forced(format!("its store has no member {id}")))?;
+    let member = member.ok_or_else(|| not_forced(format!("its database has no member {id}")))?;
     let missing = offline.missing_commits;
     let is_alone = others.is_empty() && member.voter;
     if is_alone && missing == 0 {
         tracing::warn!(
-            "--force-new-cluster: this manager is the only one already; nothing was changed"
+            "--force-new-cluster: this is already the only manager; nothing was changed"
         );
         return Ok(());
     }
@@ -61,8 +61,10 @@ pub(super) async fn force_new_cluster(
     let reachable = reachable(&others).await;
     if !is_alone && let Health::Healthy | Health::Degraded { .. } = health(&offline, &reachable) {
         let addresses: Vec<&str> = reachable.iter().map(|(_, address)| address.as_str()).collect();
-        let reason =
-            format!("{} can still be reached, so a majority may still exist", addresses.join(", "));
+        let reason = format!(
+            "{} can still be reached, so the cluster may still have a quorum",
+            addresses.join(", ")
+        );
         return Err(not_forced(reason));
     }
 
@@ -76,15 +78,16 @@ pub(super) async fn force_new_cluster(
 
     if missing > 0 {
         tracing::warn!(
-            "--force-new-cluster: this folder lacks its last {missing} commits, as a copy of a running manager's does. \
-             Repeat all rotations, revocations and removals from the time of the copy on"
+            "--force-new-cluster: this data directory is missing its last {missing} commits, \
+             probably because it was copied from a running manager. Repeat all rotations, \
+             revocations and removals made since the copy"
         );
     }
     let removed: Vec<&str> = others.iter().map(|(_, address)| address.as_str()).collect();
     tracing::warn!(
         removed = removed.join(", "),
-        "--force-new-cluster: this manager is a cluster of its own now; the \
-        other managers are removed: never start them again with their old data folders"
+        "--force-new-cluster: this is now the cluster's only manager; the other managers were \
+         removed: never start them again with their old data directories"
     );
     Ok(())
 }

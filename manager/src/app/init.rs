@@ -73,7 +73,7 @@ pub(super) async fn open(
         .map_err(|error| StartError::system("use Kubernetes", error))?;
     if kubernetes.is_some() && config.force_new_cluster && !Store::exists(&config.data_dir) {
         let reason =
-            "this manager has no data, so name another one in manager.recoverFrom".to_owned();
+            "this manager has no data, so set manager.recoverFrom to another manager".to_owned();
         return Err(StartError::NotForced { dir: config.data_dir.display().to_string(), reason });
     }
 
@@ -147,7 +147,7 @@ fn load_or_create_kek(config: &ManagerConfig, unlocked: Option<Kek>) -> Result<K
         && let Err(error) = DirBuilder::new().recursive(true).mode(0o700).create(dir)
         && error.kind() != io::ErrorKind::AlreadyExists
     {
-        return Err(dir_error("make", dir, error));
+        return Err(dir_error("create", dir, error));
     }
     match fs::read_dir(dir) {
         Ok(_) => {}
@@ -166,15 +166,22 @@ fn load_or_create_kek(config: &ManagerConfig, unlocked: Option<Kek>) -> Result<K
         && let Some(abandoned) = Store::read_abandoned_header(dir, current)
         && let Err(error) = key_file.discard_abandoned(&abandoned, current)
     {
-        tracing::warn!(%error, "the next key file was used for an abandoned store and cannot be erased; replace it");
+        tracing::warn!(
+            %error,
+            "cannot erase the next key file, which an abandoned rewrite of the database used; \
+             replace it with a new key"
+        );
     }
 
     if let Some(kek) = unlocked {
         return Ok(kek);
     }
     if file.parent() == Some(dir.as_path()) {
-        tracing::warn!(file = %file.display(), "the key file lies beside the store: whoever copies both reads \
-            everything; keep it elsewhere with --kek-file");
+        tracing::warn!(
+            file = %file.display(),
+            "the key file is next to the database, so anyone who copies the data directory can \
+             read all secrets; keep the key elsewhere with --kek-file"
+        );
     }
     if let Some(current) = &current {
         return Ok(key_file.key_for(current)?);
@@ -232,7 +239,9 @@ async fn establish_identity(
         super::kubernetes::refuse_superseded(api, replica).await?;
     }
     let identity = replica.identity();
-    let invalid_id = |e: keyhole_domain::IdError| StartError::system("use the store's identity", e);
+    let invalid_id = |e: keyhole_domain::IdError| {
+        StartError::system("read this manager's identity from the database", e)
+    };
     let own = OwnIdentity {
         cluster: identity.cluster.parse().map_err(invalid_id)?,
         manager: identity.manager.parse().map_err(invalid_id)?,
@@ -258,7 +267,7 @@ async fn establish_identity(
         .raft()
         .is_initialized()
         .await
-        .map_err(|e| StartError::system("lead the cluster", e))?;
+        .map_err(|e| StartError::system("become the leader", e))?;
     let is_member = replica.read(|state| state.members().contains_key(&own.member));
     if own.member != FIRST_MEMBER && credentials.is_none() && !is_member {
         let dir = config.data_dir.display().to_string();
@@ -290,8 +299,9 @@ fn warn_if_token_is_foreign(cluster: Option<&Cluster>, join_config: &JoinManager
     if !roots.into_iter().any(|root| token.pins(&root)) {
         tracing::warn!(
             folder = %dir.display(),
-            "--join is ignored: this folder already belongs to a manager, which does not know the root CA of the \
-             token. To join another cluster, or a restored one, stop this manager and empty the folder first"
+            "--join is ignored: this data directory already belongs to a manager that does not \
+             know the token's root CA. To join a different or restored cluster, stop this manager \
+             and empty the directory first"
         );
     }
 }
@@ -323,7 +333,7 @@ async fn bootstrap(
         return Ok(());
     }
     if !replica.wait_leader(LEADER_TIMEOUT).await {
-        return Err(StartError::system("lead the cluster", "no leader was elected in time"));
+        return Err(StartError::system("become the leader", "no leader was elected in time"));
     }
     let cluster_exists =
         replica.read_latest(|state| state.cluster().is_some()).await.map_err(unavailable)?;
@@ -382,7 +392,8 @@ fn default_advertise_address(bound: SocketAddr) -> String {
 
 /// This manager's HPKE key pair. A cluster's first manager generates it at its first start.
 async fn load_or_create_member_key(replica: &RaftHandle) -> Result<ReceiverKeyPair, StartError> {
-    let lock_error = |e: keyhole_secmem::LockError| StartError::system("make this member's key", e);
+    let lock_error =
+        |e: keyhole_secmem::LockError| StartError::system("generate this member's key", e);
     if let Some(record) = replica.store().local_get(MEMBER_KEY)? {
         let key = Key32::from_secret(&record).map_err(lock_error)?.ok_or_else(|| {
             StartError::system("use this member's key", "it is not 32 bytes long")
@@ -396,7 +407,7 @@ async fn load_or_create_member_key(replica: &RaftHandle) -> Result<ReceiverKeyPa
 
 async fn store_member_key(replica: &RaftHandle, pair: &ReceiverKeyPair) -> Result<(), StartError> {
     let copy =
-        pair.secret().to_secret().map_err(|e| StartError::system("make this member's key", e))?;
+        pair.secret().to_secret().map_err(|e| StartError::system("store this member's key", e))?;
     Ok(replica.local_put(MEMBER_KEY, Some(copy)).await?)
 }
 
@@ -511,7 +522,7 @@ pub(super) async fn announce_address(replica: RaftHandle, own: OwnIdentity) {
             Ok(()) => tokio::time::sleep(REPEAT_DELAY).await,
             Err(error) => {
                 if moved {
-                    tracing::warn!(%error, "cannot tell the cluster this manager's address yet");
+                    tracing::warn!(%error, "cannot register this manager's address with the cluster yet");
                 }
                 tokio::time::sleep(RETRY_DELAY).await;
             }

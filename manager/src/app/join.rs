@@ -87,7 +87,7 @@ pub(super) async fn join_with(
         || subject.cluster.as_str() != reply.cluster
     {
         return Err(join_failure(
-            "the certificate that it issued is not this manager's".to_owned(),
+            "it issued a certificate that is not for this manager".to_owned(),
         ));
     }
     // If this manager replaces a lost one, the root CA may just have been replaced.
@@ -117,9 +117,9 @@ async fn pinned_root(address: &str, token: &JoinToken) -> Result<Vec<u8>, String
     if token.pins(&root) {
         Ok(root.to_vec())
     } else {
-        Err("it is not of the cluster that the join token is for, because its root CA does not match; check \
-              the address, and print the token again ('keyhole cluster join-token'), which changes \
-              with the root CA"
-    .to_owned())
+        Err("its root CA does not match the join token; check the address, and get the current \
+             token with 'keyhole cluster join-token manager', because tokens change with the root \
+             CA"
+        .to_owned())
     }
 }

@@ -49,7 +49,7 @@ pub(super) async fn refuse_superseded(
         && record.supersedes(&identity.cluster, incarnation)
     {
         let reason = format!(
-            "by the ConfigMap {}, the cluster was recovered or restored without it",
+            "the ConfigMap {} shows that the cluster was recovered or restored without it",
             api.record_name()
         );
         return Err(StartError::Removed { manager: identity.manager.clone(), reason });
@@ -72,20 +72,25 @@ async fn try_join_or_create(
     }
     let ClusterRecord { creator, cluster, root, .. } = record.unwrap_or_default();
     if cluster.is_empty() {
-        return if creator == pod { Ok(None) } else { Err(format!("{creator} creates it")) };
+        return if creator == pod {
+            Ok(None)
+        } else {
+            Err(format!("{creator} is creating the cluster"))
+        };
     }
     let root = keyhole_wire::pem::certificates(root.as_bytes())
         .ok()
         .and_then(|certificates| certificates.into_iter().next());
-    let root = root.ok_or_else(|| format!("ca.crt in the ConfigMap {name} is no certificate"))?;
+    let root =
+        root.ok_or_else(|| format!("ca.crt in the ConfigMap {name} is not a certificate"))?;
     let token = std::fs::read_to_string(&join.token_file);
     let token = token.map_err(|error| StartError::token(&join.token_file, &error).to_string())?;
     match join::join_with(&join.address, token.trim(), root, address, &pod).await {
         Ok(joined) => Ok(Some(joined)),
         Err(error) => Err(format!(
-            "{error}; if most managers have lost their disks, see 'Most managers are lost' in docs/KUBERNETES.md; \
-             if all have, restore a backup, or delete the ConfigMap {name} to begin \
-             an empty cluster"
+            "{error}; if most managers have lost their disks, see 'Most managers are lost' in \
+             docs/KUBERNETES.md; if all have, restore a backup, or delete the ConfigMap {name} to \
+             create an empty cluster"
         )),
     }
 }

@@ -81,7 +81,7 @@ async fn unlock_by_operator(
     let socket = OperatorSocket::bind(&config.socket)?;
     metrics_server.set_report(LockedReport);
     tracing::warn!(socket = %config.socket.display(),
-        "locked: this manager waits for 'keyhole cluster unlock' on its machine");
+        "locked: this manager is waiting for 'keyhole cluster unlock' on its machine");
     serve_locked(api.clone(), socket).await.map_err(|e| StartError::serve("the operator socket", e))
 }
 
@@ -89,20 +89,22 @@ async fn unlock_by_operator(
 async fn auto_unlock(wrapped: &WrappedKeys, number: u64, api: &LockedApi) {
     let program = wrapped.program.to_string();
     let mut delay = MIN_RETRY_DELAY;
-    api.set_program_error(format!("'{program} unwrap' has not answered yet"));
+    api.set_program_error(format!("'{program} unwrap' has not responded yet"));
     loop {
         let reason = match wrapped.open(number).await {
             Ok(key) => {
                 if api.unlock_with_program_key(&program, key).await {
                     return;
                 }
-                format!("'{program} unwrap' printed a key that does not open this store")
+                format!(
+                    "'{program} unwrap' printed a key that does not unlock this manager's database"
+                )
             }
             Err(error) => error.to_string(),
         };
         let is_new = api.set_program_error(reason.clone());
         if is_new {
-            tracing::warn!(why = reason, "the unlock program has failed, and is tried again");
+            tracing::warn!(why = reason, "the auto-unlock program failed; retrying");
         }
         tokio::time::sleep(delay).await;
         delay = (delay * 2).min(MAX_RETRY_DELAY);

@@ -80,7 +80,8 @@ pub enum RestoreError {
     #[error("backup {file}: {source}")]
     Backup { file: String, source: BackupError },
     #[error(
-        "the data folder {dir} is not empty (it has {found}); give an empty folder, or one that does not exist yet"
+        "the data directory {dir} is not empty (it contains {found}); use an empty or new \
+         directory"
     )]
     NotEmpty { dir: String, found: String },
     /// The directory, the keys or the store could not be created.
@@ -98,7 +99,7 @@ pub fn restore(options: RestoreOptions<'_>) -> Result<RestoreSummary, RestoreErr
         .recursive(true)
         .mode(0o700)
         .create(dir)
-        .map_err(|e| dir_error("make", dir, e))?;
+        .map_err(|e| dir_error("create", dir, e))?;
     let kek = options.kek_file.clone().unwrap_or_else(|| dir.join("kek"));
     let had_kek = kek.exists();
     let restored = restore_in(&options, &kek);
@@ -132,7 +133,7 @@ fn restore_in(
     let had_audit_dir = audit_dir.exists();
     let installed = start_audit_log(&audit_dir, identity, &prepared.records).and_then(|()| {
         if let Some(key) = options.autolock {
-            key.write(dir).map_err(|error| StartError::system("lock the store", error))?;
+            key.write(dir).map_err(|error| StartError::system("lock the database", error))?;
         }
         Ok(store.install_first().map_err(StartError::Store)?)
     });
@@ -354,7 +355,7 @@ fn write_store(
             let copy = first.key.to_secret().and_then(|key| Key32::from_secret(&key));
             let copy = copy
                 .map_err(StartError::key_generation)?
-                .ok_or_else(|| StartError::key_generation("a key has another length"))?;
+                .ok_or_else(|| StartError::key_generation("a key has the wrong length"))?;
             (
                 Kek::from_key(copy, UNLOCK_KEY),
                 SealedFor { number: FirstUnlockKey::NUMBER, locked: true },
@@ -374,7 +375,7 @@ fn write_store(
             .push((LOST_AUTOLOCK, SecretBytes::zeroed(1).map_err(StartError::key_generation)?));
     }
     write_first_generation(draft, state, *at, member, local_secrets)
-        .map_err(|e| StartError::system("write the store", e))
+        .map_err(|e| StartError::system("write the database", e))
 }
 
 /// Starts a new audit log with a line about the restore, and syncs the line to the disk.
@@ -384,7 +385,7 @@ fn start_audit_log(
     records: &[Event],
 ) -> Result<(), RestoreError> {
     let audit = AuditLog::open(dir, &AuditConfig::default())
-        .map_err(|e| dir_error("keep the audit in", dir, e))?;
+        .map_err(|e| dir_error("open the audit log in", dir, e))?;
     audit.begin(identity, ChainHead::default());
     audit.record_applied(records);
     Ok(audit.close()?)

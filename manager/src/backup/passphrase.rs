@@ -20,7 +20,7 @@ pub fn only_line(text: &[u8]) -> Result<&str, &'static str> {
         (None, _) => Err("the passphrase is empty"),
         (Some(line), None) => Ok(line),
         (Some(_), Some(_)) => {
-            Err("the passphrase has several lines; keep only the right one in its file")
+            Err("the passphrase has several lines; its file must contain only one line")
         }
     }
 }

@@ -35,21 +35,22 @@ pub enum BackupKey {
 /// Why a backup cannot be used.
 #[derive(Debug, thiserror::Error)]
 pub enum BackupError {
-    #[error("it is not a backup: it does not begin like an age file")]
+    #[error("it is not a backup: it has no age header")]
     NotAge,
-    #[error("it is not a backup of keyhole: it is an age file with something else in it")]
+    #[error("it is an age file, but not a Keyhole backup")]
     NotABackup,
     #[error("{0}")]
     Locked(&'static str),
     #[error(
-        "it has format {found}, this keyhole knows format {FORMAT} only; use the keyhole that wrote it"
+        "it has format {found}, but this keyhole supports only format {FORMAT}; use the version \
+         that wrote it"
     )]
     NewerFormat { found: u32 },
     /// The backup has a known format, but also a kind of record or row that this version does not
     /// know. A newer version of keyhole wrote it.
     #[error(
-        "it has {0} that this keyhole {version} does not know: a newer one wrote it; restore it with that \
-         version", version = env!("CARGO_PKG_VERSION")
+        "it has {0} that keyhole {version} does not support; restore it with the newer version \
+         that wrote it", version = env!("CARGO_PKG_VERSION")
     )]
     Newer(&'static str),
     #[error("it is damaged: {0}; use another backup")]
@@ -65,7 +66,7 @@ impl BackupError {
     fn io(error: io::Error) -> Self {
         match error.kind() {
             io::ErrorKind::UnexpectedEof | io::ErrorKind::InvalidData => {
-                Self::Damaged("it was cut off or changed".to_owned())
+                Self::Damaged("it was truncated or modified".to_owned())
             }
             _ => Self::Io(error),
         }
@@ -159,7 +160,7 @@ impl<R: Read> BackupReader<R> {
                         "it has {rows_read} of its {} rows",
                         self.header.rows
                     ))),
-                    (.., false) => Err(BackupError::damaged("something follows its end")),
+                    (.., false) => Err(BackupError::damaged("it has trailing data")),
                 }
             }
             Record::Header(_) | Record::Keys(_) => {
@@ -183,8 +184,7 @@ fn decrypt<R: Read>(input: R, unlock: &BackupKey) -> Result<StreamReader<R>, Bac
         BackupKey::Passphrase(text) => {
             let passphrases = candidates(text.as_slice()).map_err(BackupError::Locked)?;
             let any = AnyPassphrase(passphrases.into_iter().map(scrypt_identity).collect());
-            let wrong_key =
-                only_line(text.as_slice()).err().unwrap_or("the passphrase does not open it");
+            let wrong_key = only_line(text.as_slice()).err().unwrap_or("the passphrase is wrong");
             let any = std::iter::once(&any as &dyn Identity);
             file.decrypt(any).map_err(|error| decrypt_error(error, wrong_key))
         }
@@ -200,7 +200,8 @@ fn decrypt<R: Read>(input: R, unlock: &BackupKey) -> Result<StreamReader<R>, Bac
                 .map_err(|_| BackupError::Locked(malformed))?;
             let identities =
                 identities.into_identities().map_err(|_| BackupError::Locked(malformed))?;
-            let wrong_key = "none of the identities opens it: it is encrypted to other recipients";
+            let wrong_key =
+                "none of the identities can decrypt it: it is encrypted to other recipients";
             let identities = identities.iter().map(|identity| identity.as_ref() as &dyn Identity);
             file.decrypt(identities).map_err(|error| decrypt_error(error, wrong_key))
         }
@@ -234,10 +235,10 @@ fn decrypt_error(error: DecryptError, wrong_key: &'static str) -> BackupError {
     match error {
         DecryptError::Io(error) => BackupError::io(error),
         DecryptError::InvalidMac | DecryptError::InvalidHeader => {
-            BackupError::damaged("its beginning was changed")
+            BackupError::damaged("its header was modified")
         }
         DecryptError::ExcessiveWork { .. } => BackupError::Locked(
-            "it has a scrypt work factor above 22, which no keyhole writes; use another backup",
+            "it has a scrypt work factor above 22, which Keyhole never uses; use another backup",
         ),
         _ => BackupError::Locked(wrong_key),
     }

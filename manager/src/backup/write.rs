@@ -43,7 +43,8 @@ impl BackupEncryption {
         let post_quantum = texts.iter().filter(|text| is_post_quantum(text)).count();
         if ![0, texts.len()].contains(&post_quantum) {
             return Err(
-                "age does not encrypt one file to age1pq1 recipients and to others; make a backup for each kind"
+                "age cannot mix post-quantum (age1pq1) and other recipients in one file; create a \
+                 separate backup for each kind"
                     .to_owned(),
             );
         }
@@ -104,7 +105,8 @@ fn recipient(text: &str) -> Result<Box<dyn age::Recipient + Send>, String> {
         let beginning: String = text.chars().take(visible_chars).collect();
         let dots = if beginning == text { "" } else { "..." };
         format!(
-            "recipient \"{beginning}{dots}\" is cut off or not an age recipient; an age recipient begins with age1"
+            "recipient \"{beginning}{dots}\" is truncated or not an age recipient; an age \
+             recipient begins with age1"
         )
     })
 }
@@ -136,7 +138,7 @@ impl PendingBackup {
         })?;
         let cluster = cluster.ok_or_else(|| io::Error::other("the state has no cluster"))?;
         let Row::Cluster(cluster) = decode_row(cluster).map_err(io::Error::other)? else {
-            return Err(io::Error::other("the cluster's row has another type"));
+            return Err(io::Error::other("the cluster's row has the wrong type"));
         };
         let header = v1::BackupHeader {
             format: FORMAT,

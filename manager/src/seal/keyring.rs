@@ -48,7 +48,7 @@ pub enum KeyringError {
     NoSeal { member: u64, key: &'static str },
     #[error("the keyring has no key of epoch {epoch}")]
     NoEpoch { epoch: u32 },
-    #[error("the {key} does not open with this member's key: {error}")]
+    #[error("cannot decrypt the {key} with this member's key: {error}")]
     Seal { key: &'static str, error: SealError },
     #[error("the {key} has the wrong length")]
     Length { key: &'static str },

@@ -18,13 +18,14 @@ pub enum ValueError {
     /// The tag does not match: the value belongs to another record, was sealed with another key, or
     /// was changed.
     #[error(
-        "the stored value of secret {secret} version {version} does not open under key epoch {epoch}"
+        "cannot decrypt the stored value of secret {secret} version {version} with the key of \
+         epoch {epoch}"
     )]
     NotAuthentic { secret: SecretId, version: Version, epoch: u32 },
     /// There is no locked memory for the value.
     #[error(transparent)]
     Lock(#[from] LockError),
-    #[error("the kernel gave no random bytes: {0}")]
+    #[error("cannot get random bytes from the kernel: {0}")]
     Random(#[from] getrandom::Error),
 }
 
@@ -45,7 +46,7 @@ fn cipher(key: &Key32, salt: &[u8; 32]) -> Result<Cipher, LockError> {
     match derived {
         Ok(()) => Ok(Cipher::new(value_key.expose())),
         // HKDF-SHA256 can give up to 8160 bytes, and this call asks for 32.
-        Err(_) => unreachable!("32 bytes are within HKDF's reach"),
+        Err(_) => unreachable!("HKDF can derive 32 bytes"),
     }
 }
 

@@ -34,7 +34,7 @@ const KEY_LIKE_LEN: usize = 24;
 #[derive(Debug, thiserror::Error)]
 #[non_exhaustive]
 pub enum UnlockError {
-    #[error("there is no unlock program {program} in {} or {}", DIRS[0], DIRS[1])]
+    #[error("there is no auto-unlock program {program} in {} or {}", DIRS[0], DIRS[1])]
     NotFound { program: String },
     #[error("cannot run {program}: {source}")]
     Run { program: String, source: io::Error },
@@ -50,7 +50,7 @@ pub enum UnlockError {
     },
     #[error("'{program} {verb}' printed {what}")]
     Answer { program: String, verb: &'static str, what: &'static str },
-    #[error("{program} has not wrapped this store's unlock key yet")]
+    #[error("{program} has not wrapped this manager's unlock key yet")]
     NotWrapped { program: String },
     #[error("cannot {doing} {}: {source}", file.display())]
     File { doing: &'static str, file: PathBuf, source: io::Error },
@@ -100,9 +100,8 @@ impl FromStr for UnlockProgram {
         if is_plain && (is_name || text.starts_with('/')) {
             Ok(Self { name: text.to_owned(), variables: None })
         } else {
-            Err(
-                "give a name such as tpm, or an absolute path; both may have letters, digits, '-', '_' and '.'",
-            )
+            Err("expected a name such as tpm, or an absolute path; either may contain letters, \
+                 digits, '-', '_' and '.'")
         }
     }
 }
@@ -136,12 +135,12 @@ impl UnlockProgram {
         let text = unlock_key_text(key).map_err(|error| self.run_error(io::Error::other(error)))?;
         let wrapped = self.call("wrap", text.as_slice()).await?;
         if wrapped.as_slice().windows(UNLOCK_KEY_LEN).any(|part| part == text.as_slice()) {
-            return Err(self.output_error("wrap", "the key in clear"));
+            return Err(self.output_error("wrap", "the key in plain text"));
         }
         if self.unwrap_key(wrapped.as_slice()).await? == *key {
             Ok(wrapped.as_slice().to_vec())
         } else {
-            Err(self.output_error("unwrap", "another key than the one that it has wrapped"))
+            Err(self.output_error("unwrap", "a key that differs from the key it wrapped"))
         }
     }
 
@@ -173,7 +172,7 @@ impl UnlockProgram {
             (status, output, errors) => {
                 let message = reported_error(output.as_slice())
                     .or_else(|| Diagnosis::from_output(&errors.0).map(|cause| cause.to_string()))
-                    .unwrap_or_else(|| "run it by hand to see why".to_owned());
+                    .unwrap_or_else(|| "run it manually to see why".to_owned());
                 Err(UnlockError::Failed { program, verb, status, message, errors })
             }
         }

@@ -112,7 +112,7 @@ async fn a_wrong_key_file_and_options_out_of_range_are_refused_by_name() {
     let nonsense = ManagerConfig { listen: "nonsense".into(), ..config.clone() };
     assert_mentions(&refusal(nonsense).await, &["nonsense", "--listen"]);
     let file = ManagerConfig { data_dir: kek, ..config };
-    assert_mentions(&refusal(file).await, &["data folder", "kek"]);
+    assert_mentions(&refusal(file).await, &["data directory", "kek"]);
 }
 
 #[tokio::test(flavor = "multi_thread")]
