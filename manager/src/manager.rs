@@ -484,8 +484,10 @@ impl Manager {
             // Only the first manager creates the cluster. All other managers receive the cluster's
             // state from the leader.
             None if self.own.member > 1 => Err(Status::unavailable(format!(
-                "this manager has joined, but has not received the cluster's state yet. If the other managers cannot \
-                 reach it at {}, remove it there, empty its folder, and join it again with another --advertise",
+                "this manager has joined, but has not received the cluster's state yet. If the \
+                 other managers cannot reach it at {}, remove it with 'keyhole manager rm' on \
+                 another manager, empty its data directory, and join it again with another \
+                 --advertise",
                 self.own.address
             ))),
             None => Err(status::rejected(&Rejection::NotInitialised)),
@@ -610,7 +612,7 @@ impl Manager {
     pub(crate) fn cannot_serve_nodes(&self) -> Option<Status> {
         if self.is_partitioned() {
             Some(Status::unavailable(
-                "this manager is cut off from the other managers; connect to another one",
+                "this manager cannot reach a quorum; connect to another manager",
             ))
         } else {
             self.missing_keys_error()
@@ -631,7 +633,7 @@ impl Manager {
         match is_voter {
             Some(true) => None,
             Some(false) => Some(Status::unavailable(format!(
-                "this manager was demoted and holds no keys; ask another one ({})",
+                "this manager was demoted and holds no keys; use another manager ({})",
                 others.join(", ")
             ))),
             None => Some(Status::unavailable(
@@ -752,6 +754,6 @@ pub(crate) fn entropy() -> Result<[u8; 16], Status> {
     let mut bytes = [0; 16];
     match getrandom::fill(&mut bytes) {
         Ok(()) => Ok(bytes),
-        Err(error) => Err(status::internal("the kernel gave no random bytes", error)),
+        Err(error) => Err(status::internal("cannot get random bytes from the kernel", error)),
     }
 }

@@ -293,8 +293,10 @@ pub(crate) async fn poll_peers(
     for (member, result) in join_all(calls).await {
         match result {
             Ok(Ok(reply)) => replies.push((member, reply)),
-            Ok(Err(reason)) => tracing::debug!(why = reason, "a manager's sessions are not known"),
-            Err(_elapsed) => tracing::debug!("a manager did not tell its sessions in time"),
+            Ok(Err(reason)) => {
+                tracing::debug!(why = reason, "cannot get a manager's node sessions")
+            }
+            Err(_elapsed) => tracing::debug!("timed out waiting for a manager's node sessions"),
         }
     }
     replies
@@ -473,7 +475,7 @@ impl RemoteDelivery {
                     tracing::debug!(
                         member,
                         why = reason,
-                        "a manager does not tell how far its nodes are"
+                        "cannot get the progress of a manager's nodes"
                     );
                 }
                 sender.send_modify(|reports| {

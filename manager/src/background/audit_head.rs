@@ -41,7 +41,7 @@ pub(crate) async fn commit_audit_head(manager: &Manager, by: &Authorized<OwnWork
         let command = Command::NoteAuditHead { member, seq: head.seq, hash: head.hash };
         match manager.propose(by, command).await {
             Ok(_) => manager.audit.set_checkpoint(head),
-            Err(reason) => tracing::debug!(?reason, "cannot tell the cluster of the audit now"),
+            Err(reason) => tracing::debug!(?reason, "cannot commit a checkpoint of the audit log"),
         }
     }
 }

@@ -60,7 +60,7 @@ pub(crate) async fn maintain_certificate(manager: Arc<Manager>, by: Authorized<O
             () = wait_for_ca_change(&manager, &by) => {}
         }
         while let Err(error) = renew(&manager, &by).await {
-            tracing::error!(%error, "cannot renew this manager's certificate; trying again");
+            tracing::error!(%error, "cannot renew this manager's certificate; retrying");
             tokio::time::sleep(RETRY_DELAY).await;
         }
         tokio::time::sleep(MIN_INTERVAL).await;

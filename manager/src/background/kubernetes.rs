@@ -40,7 +40,7 @@ pub(crate) async fn reconcile_kubernetes(manager: Arc<Manager>, by: Authorized<O
                 std::mem::replace(&mut *manager.kubernetes_error.lock(), outcome.clone().err());
             if let Err(reason) = outcome {
                 if previous_error.as_ref() != Some(&reason) {
-                    tracing::warn!(why = reason, "cannot keep Kubernetes and this cluster in step");
+                    tracing::warn!(why = reason, "cannot sync this cluster with Kubernetes");
                 }
                 sleep(RETRY_DELAY).await;
             }
@@ -90,14 +90,17 @@ async fn publish(
         None => api.create_record(&wanted).await,
         Some(found) if found == wanted => Ok(()),
         Some(found) if found.supersedes(cluster, incarnation) => {
-            return Err("the cluster was recovered or restored without this manager; delete its claim and its pod".to_owned());
+            return Err("the cluster was recovered or restored without this manager; delete its \
+                 PersistentVolumeClaim and its pod"
+                .to_owned());
         }
         Some(found) if found.cluster.is_empty() || found.cluster == cluster => {
             api.replace_record(&wanted).await
         }
         Some(found) => {
             return Err(format!(
-                "the ConfigMap {} is of the cluster {}, which the nodes join; delete it if that one is gone",
+                "the ConfigMap {} directs nodes to a different cluster, {}; delete the ConfigMap \
+                 if that cluster no longer exists",
                 api.record_name(),
                 found.cluster
             ));

@@ -53,18 +53,20 @@ async fn survey(manager: &Manager, by: &Authorized<OwnWork>, api: &KubernetesApi
     let mut failures = Vec::new();
     match missing_nodes(api, &joined).await {
         Ok(found) => problems = found,
-        Err(error) => failures.push(format!("cannot tell which machines need a node: {error}")),
+        Err(error) => {
+            failures.push(format!("cannot determine which machines need a node: {error}"))
+        }
     }
     match api.missing_rights(&namespaces).await {
         Ok(rights) if rights.is_empty() => {}
         Ok(rights) => {
             failures.push(format!("Kubernetes does not let Keyhole {}", rights.join(", or ")))
         }
-        Err(error) => failures.push(format!("cannot check Keyhole's rights: {error}")),
+        Err(error) => failures.push(format!("cannot check Keyhole's RBAC permissions: {error}")),
     }
     if !failures.is_empty() {
         let KubernetesApi { namespace, name, .. } = api;
-        let text = format!("{}; compare with the chart", failures.join("; "));
+        let text = format!("{}; compare the RBAC rules with the Helm chart", failures.join("; "));
         let command = format!("kubectl describe -n {namespace} clusterrole,role {name}-manager");
         problems.push(Problem::new(ProblemKind::Cluster, "", text, command));
     }

@@ -66,8 +66,9 @@ impl StartCheck {
         let unit = self.unit.as_ref().map(|unit| unit.inspect()).unwrap_or_default();
         let mut problems = Vec::new();
         if let Err(error) = self.check_database(store) {
-            let text =
-                format!("would not start again: {error}; while it still runs, make a backup");
+            let text = format!(
+                "would not start again: {error}; create a backup while it is still running"
+            );
             problems.push(blocker(text, "keyhole cluster backup --help"));
         }
         problems.extend(check_key_file(store, &self.key_file, unit.key_file.as_deref()));
@@ -104,22 +105,24 @@ fn check_key_file(store: &Store, current: &Path, next: Option<&Path>) -> Option<
 
     if next.is_some() {
         let text = format!(
-            "would not start again: its settings now name the key file {name}, but its key is in {}; there",
+            "would not start again: it is now configured with the key file {name}, but its key is \
+             in {}; on its machine, run",
             current.display()
         );
         return Some(blocker(text, "editor /etc/default/keyhole"));
     }
     let reason = match opens {
-        Ok(_) => format!("the key in {name} does not open its database"),
+        Ok(_) => format!("the key in {name} does not decrypt its database"),
         Err(error) if is_permission_error(&error) => {
             let user = rustix::process::geteuid().as_raw();
-            let text = format!("may not start again: {error}; there");
+            let text = format!("may not start again: {error}; on its machine, run");
             return Some(blocker(text, &format!("chown {user} '{name}' && chmod 600 '{name}'")));
         }
         Err(error) => error.to_string(),
     };
     let text = format!(
-        "would not start again: {reason}; put the right file back, or write a new key while it still runs"
+        "would not start again: {reason}; restore the correct key file, or rotate the database key \
+         while the manager is still running"
     );
     Some(blocker(text, "keyhole cluster rotate-store-keys --wait"))
 }
@@ -132,7 +135,7 @@ fn lost_autolock(store: &Store) -> Option<Problem> {
         store.local_put(LOST_AUTOLOCK, None, ignore_outcome());
         return None;
     }
-    let text = "had autolock before its restore, and now a key file opens its database";
+    let text = "had autolock before its restore, but now keeps its database key in a key file";
     Some(Problem::new(ProblemKind::KeyFile, "", text, "keyhole cluster update --autolock=true"))
 }
 

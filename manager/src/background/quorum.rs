@@ -32,9 +32,11 @@ pub(crate) async fn watch_quorum(manager: Arc<Manager>, by: Authorized<OwnWork>)
         let changed = manager.set_partitioned(partitioned);
         if changed {
             if partitioned {
-                tracing::error!("cut off from the other managers: sending the nodes away")
+                tracing::error!(
+                    "cannot reach a quorum of managers; disconnecting nodes so that they fail over"
+                )
             } else {
-                tracing::info!("in touch with the other managers again")
+                tracing::info!("a quorum of managers is reachable again")
             }
         }
         sleep(CHECK_INTERVAL).await;

@@ -38,7 +38,7 @@ pub(crate) async fn log_reachability(manager: Arc<Manager>, by: Authorized<OwnWo
         let status = manager.replica_status(&by);
         let failures = manager.peers().failures();
         if let Some(id) = status.leader.filter(|id| Some(*id) != leader) {
-            tracing::info!("{} leads now", name(id));
+            tracing::info!("{} is now the leader", name(id));
             leader = Some(id);
         }
         for (id, failure) in failures {
@@ -55,7 +55,11 @@ pub(crate) async fn log_reachability(manager: Arc<Manager>, by: Authorized<OwnWo
             peer.last_failure = last_failure;
             if !peer.reasons.contains(&failure.reason) {
                 let since = clock::rfc3339_ago(silent);
-                tracing::warn!("{} is out of reach since {since}: {}", peer.name, failure.reason);
+                tracing::warn!(
+                    "{} has been unreachable since {since}: {}",
+                    peer.name,
+                    failure.reason
+                );
                 peer.reasons.push(failure.reason);
             }
         }
@@ -66,7 +70,7 @@ pub(crate) async fn log_reachability(manager: Arc<Manager>, by: Authorized<OwnWo
             // A follower does not call the other followers, so it does not know whether they are back.
             let is_leader = status.leader == Some(*id);
             if is_leader || status.followers.get(id).is_some_and(FollowerProgress::is_reachable) {
-                tracing::info!("{} is back", peer.name);
+                tracing::info!("{} is reachable again", peer.name);
             }
             false
         });

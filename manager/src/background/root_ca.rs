@@ -31,7 +31,7 @@ pub(crate) async fn maintain_root_ca(manager: Arc<Manager>, by: Authorized<OwnWo
             Ok(true) => continue,
             Ok(false) => {}
             Err(error) => {
-                tracing::warn!(%error, "a change of the root CA has to wait");
+                tracing::warn!(%error, "cannot continue the root CA rotation; retrying");
                 tokio::time::sleep(RETRY_DELAY).await;
                 continue;
             }
@@ -99,7 +99,8 @@ async fn step(
                 return Ok(false);
             }
             tracing::info!(
-                "the root CA expires soon, or a manager that knew its key is gone: making a new CA"
+                "rotating the root CA, because it expires soon or a manager that held its key was \
+                 removed or demoted"
             );
             let new = manager.view_cluster(by, |state, cluster| {
                 Ok(new_ca(state, cluster, manager.keyring.member_key())
@@ -126,8 +127,8 @@ pub(crate) async fn ca_rotation_blocker<A: Action>(
         return None;
     }
     Some(format!(
-        "another new root CA would lock out {count} connected nodes, because they have no certificate of the \
-             newest root CA yet; try again in a minute"
+        "rotating the root CA again would lock out {count} connected nodes that have no \
+         certificate from the newest root CA yet; try again in a minute"
     ))
 }
 
@@ -190,7 +191,7 @@ pub(crate) async fn wait_for_current_certificate<A: Action>(
         }
     };
     tokio::time::timeout(SETTLE_TIMEOUT, settled).await.map_err(|_| {
-        Status::unavailable("this manager has no certificate of the new root CA yet; try again")
+        Status::unavailable("this manager has no certificate from the new root CA yet; try again")
     })
 }
 

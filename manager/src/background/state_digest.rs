@@ -25,8 +25,11 @@ pub(crate) async fn compare_state_digests(manager: Arc<Manager>, by: Authorized<
         };
         manager.diverged_peers.store(differing.len(), Ordering::Relaxed);
         if differing != last_differing && !differing.is_empty() {
-            tracing::error!(managers = ?differing, "these managers have other secrets or settings than this one; see \
-                'Managers differ' in docs/MANAGERS.md");
+            tracing::error!(
+                managers = ?differing,
+                "the secrets or settings of these managers differ from this manager's; see \
+                 'Managers differ' in docs/MANAGERS.md"
+            );
         }
         last_differing = differing;
     }

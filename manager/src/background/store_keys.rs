@@ -26,8 +26,8 @@ use crate::unlock::destroy_stale_wrapped_keys;
 /// The name of the unlock key in error messages.
 pub(crate) const UNLOCK_KEY: &str = "the unlock key";
 /// `cluster status` shows this text while a store waits for an operator to get the new unlock key.
-const AWAITING_OPERATOR: &str = "its store waits for an operator to see the new unlock key, with 'keyhole cluster unlock-key'; \
-     until then, the previous key opens it";
+const AWAITING_OPERATOR: &str = "its database keeps the previous key until an operator views the \
+     new unlock key with 'keyhole cluster unlock-key'";
 /// The backoff after a failure. An attempt can be expensive: on a full disk, it first writes as
 /// much as fits.
 const MIN_RETRY_DELAY: Duration = Duration::from_secs(1);
@@ -49,7 +49,7 @@ pub(crate) fn new_store_keys(
     cluster: &Cluster,
     reason: RenewalReason,
 ) -> Result<NewStoreKeys, String> {
-    let describe_error = |e: &dyn std::fmt::Display| format!("cannot make an unlock key: {e}");
+    let describe_error = |e: &dyn std::fmt::Display| format!("cannot generate an unlock key: {e}");
     let number = cluster.store_keys.number + 1;
     let locked = match reason {
         RenewalReason::Autolock => true,
@@ -91,7 +91,7 @@ pub(crate) async fn maintain_store_keys(
             Err(reason) => {
                 let is_new = manager.set_store_work(reason.clone());
                 if is_new {
-                    tracing::warn!(why = reason, "the store's keys have to wait");
+                    tracing::warn!(why = reason, "cannot finish rotating the database key yet");
                 }
                 tokio::time::sleep(delay).await;
                 delay = (delay * 2).min(MAX_RETRY_DELAY);
@@ -161,7 +161,7 @@ fn settle_key_file(sealed: &SealedStore, locations: &KeyLocations) -> Result<(),
         .promote_next(sealed)
         .and_then(|()| destroy_stale_wrapped_keys(&locations.dir, sealed.sealed_for()))
         .map_err(|error| {
-            format!("the store is under new keys, but the previous key still exists: {error}")
+            format!("the database was re-encrypted, but the previous key still exists: {error}")
         })
 }
 
@@ -215,7 +215,10 @@ async fn rewrite_store(
         unlock_key(manager, by, number)?
     } else {
         KeyFile::new(locations.file.clone()).next_key().map_err(|error| {
-            format!("{error}; if only you can write there, put a key beside it (docs/KEYS.md)")
+            format!(
+                "{error}; if the manager cannot write to that directory, create the .next key \
+                 file yourself (docs/KEYS.md)"
+            )
         })?
     };
     let mut wrapped = match &locations.wrapped {
@@ -224,19 +227,22 @@ async fn rewrite_store(
     };
     if locked && let Some(wrapped) = &mut wrapped {
         wrapped.store_and_verify(number, kek.key()).await.map_err(|reason| {
-            format!("its store keeps its old keys, because it would stay locked under the new ones: {reason}")
+            format!(
+                "its database keeps the old key, because auto-unlock would fail with the new \
+                 key: {reason}"
+            )
         })?;
     }
 
-    tracing::info!(number, locked, "rewriting the store under new keys");
+    tracing::info!(number, locked, "re-encrypting the database with a new key");
     let progress = |rows, total| {
-        manager.set_store_work(format!("rewriting the store, {rows} of {total} rows"));
+        manager.set_store_work(format!("re-encrypting the database, {rows} of {total} rows"));
     };
     let keys = Some((kek, SealedFor { number, locked }));
     replica
         .renew_store(keys, due.purge.is_some(), progress)
         .await
-        .map_err(|error| format!("the store is not under new keys yet: {error}"))
+        .map_err(|error| format!("the database has not been re-encrypted yet: {error}"))
 }
 
 fn unlock_key(manager: &Manager, by: &Authorized<OwnWork>, number: u64) -> Result<Kek, String> {
@@ -244,7 +250,7 @@ fn unlock_key(manager: &Manager, by: &Authorized<OwnWork>, number: u64) -> Resul
         let cluster = state
             .cluster()
             .filter(|cluster| cluster.store_keys.number == number)
-            .ok_or("a newer request for store keys replaced this request")?;
+            .ok_or("a newer rotation of the database key has superseded this rotation")?;
         open_unlock_key(manager, cluster)
     })?;
     Ok(Kek::from_key(key, UNLOCK_KEY))

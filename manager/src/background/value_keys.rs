@@ -28,7 +28,7 @@ const RETRY_DELAY: Duration = Duration::from_secs(1);
 /// Generates a new value key, sealed for all voting managers. Also generates new join tokens,
 /// because they depend on the value key.
 pub(crate) fn new_value_key(state: &State, cluster: &Cluster) -> Result<NewKey, String> {
-    let describe_error = |e: &dyn std::fmt::Display| format!("cannot make a value key: {e}");
+    let describe_error = |e: &dyn std::fmt::Display| format!("cannot generate a value key: {e}");
     let epoch = cluster.epoch + 1;
     let key = Key32::generate().map_err(|e| describe_error(&e))?;
     let copy = key.to_secret().map_err(|e| describe_error(&e))?;
@@ -62,7 +62,7 @@ pub(crate) async fn maintain_value_keys(manager: Arc<Manager>, by: Authorized<Ow
             Ok(true) => continue,
             Ok(false) => {}
             Err(error) => {
-                tracing::warn!(%error, "a change of the value keys has to wait");
+                tracing::warn!(%error, "cannot continue the value key rotation; retrying");
                 tokio::time::sleep(RETRY_DELAY).await;
                 continue;
             }
@@ -93,7 +93,7 @@ async fn step(
         ValueKeyStep::Rotate(new) => {
             tracing::info!(
                 epoch = new.epoch,
-                "a manager that knew the value keys is gone: making a new value key"
+                "rotating the value key, because a manager that held it was removed or demoted"
             );
             Command::RotateKeyring(new)
         }

@@ -19,7 +19,7 @@ const CHECK_INTERVAL: Duration = Duration::from_secs(3600);
 /// The delay after a failure, and between two checks of the files.
 const RETRY_DELAY: Duration = Duration::from_secs(5);
 const NO_AUTOLOCK: &str =
-    "has --unlock-with, but keeps a key file; type 'keyhole cluster update --autolock=true'";
+    "has --unlock-with, but keeps a key file; run 'keyhole cluster update --autolock=true'";
 
 /// Rekeying the database holds this lock, so that no previous key is written afterwards.
 pub(crate) type SharedWrappedKeys = Arc<Mutex<TestedWrappedKeys>>;

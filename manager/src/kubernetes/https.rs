@@ -24,11 +24,11 @@ const METADATA_LIST: &str = "application/json;as=PartialObjectMetadataList;g=met
 pub(crate) enum ApiError {
     #[error("{0}; --kubernetes works only in a pod with the token of its service account")]
     NoAccount(String),
-    #[error("cannot reach the API of Kubernetes at {address}: {reason}")]
+    #[error("cannot reach the Kubernetes API at {address}: {reason}")]
     Unreachable { address: String, reason: String },
-    #[error("the API of Kubernetes answers {status}: {message}")]
+    #[error("the Kubernetes API returned {status}: {message}")]
     Refused { status: StatusCode, message: String },
-    #[error("the API of Kubernetes gives an answer of an unknown form")]
+    #[error("cannot parse the response of the Kubernetes API")]
     Unreadable,
 }
 

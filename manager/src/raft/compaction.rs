@@ -84,16 +84,17 @@ impl RaftHandle {
                 Ok(()) => None,
                 Err(_) if self.store.check_running().is_err() => None,
                 Err(StoreError::Full { file }) => Some(format!(
-                    "its log grows, because there is no space left to write {file}; free some"
+                    "its Raft log is growing, because there is no space left to write {file}; free \
+                     up disk space"
                 )),
-                Err(other) => {
-                    Some(format!("its log grows, because a new snapshot failed: {other}"))
-                }
+                Err(other) => Some(format!(
+                    "its Raft log is growing, because writing a snapshot failed: {other}"
+                )),
             };
             let is_new = self.compaction_error.send_replace(failure.clone()) != failure;
             if let Some(reason) = failure {
                 if is_new {
-                    tracing::warn!(why = reason, "the store has to wait for a new generation");
+                    tracing::warn!(why = reason, "cannot compact the database yet");
                 }
                 sleep(RETRY_DELAY).await;
             } else if applied.changed().await.is_err() {

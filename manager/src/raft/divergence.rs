@@ -35,9 +35,10 @@ impl DivergenceGuard {
         self.ahead.store(true, Ordering::Relaxed);
         let applied = *self.shared.applied().borrow();
         let reason = format!(
-            "this manager has changes that the other managers lack (up to log entry {applied}). Probably, most of them \
-             got old copies of their disks. This manager keeps its data folder, which may have the only copy of the \
-             newest secrets. Choose which data to keep: see 'Old disks' in docs/MANAGERS.md"
+            "this manager has changes that the other managers are missing (up to log entry \
+             {applied}), probably because most of their disks were restored from old copies. Its \
+             data directory is kept, and may hold the only copy of the newest secrets. Choose \
+             which data to keep: see 'Old disks' in docs/MANAGERS.md"
         );
         (self.on_stop)(reason.clone());
         reason

@@ -65,7 +65,7 @@ fn describe(address: &str, error: &PeerError) -> String {
         _ => false,
     };
     if timed_out {
-        return "no answer in time; check the network, and that the manager runs".to_owned();
+        return "timed out; check the network, and that the manager is running".to_owned();
     }
     let text = error.to_string();
     text.strip_prefix(&format!("{address}: ")).unwrap_or(&text).to_owned()

@@ -244,7 +244,9 @@ impl RaftHandle {
             // result any more, so `await_outcome` would wait for it in vain.
             timeout(COMMIT_TIMEOUT, self.propose_local(command.clone(), term))
                 .await
-                .map_err(|_elapsed| unknown("most managers did not confirm the command in time"))?
+                .map_err(|_elapsed| {
+                    unknown("timed out waiting for a quorum to confirm the command")
+                })?
                 .map(Some)
         } else {
             tokio::select! {
@@ -259,7 +261,7 @@ impl RaftHandle {
             // when its own state machine applies the command.
             Ok(None) | Err(ProposeError::Unknown { .. }) => {
                 timeout(LEADER_TIMEOUT, self.await_outcome(sent)).await.map_err(|_elapsed| {
-                    unknown("the leader did not answer, and no new leader came")
+                    unknown("the leader did not respond, and no new leader was elected")
                 })?
             }
             Err(error) => Err(error),
@@ -310,7 +312,7 @@ impl RaftHandle {
             Ok(reply) if reply.refused.is_empty() => Ok(()),
             Ok(reply) => Err(ProposeError::Refused { reason: reply.refused }),
             Err(error) => {
-                tracing::debug!(leader, %error, "the leader did not take a command");
+                tracing::debug!(leader, %error, "cannot forward a command to the leader");
                 Err(if error.not_sent() {
                     ProposeError::NotLeader { leader: Some((leader, peer.clone())) }
                 } else {
@@ -483,7 +485,7 @@ impl RaftHandle {
     pub async fn transfer_leadership(&self, target: Option<u64>) -> Result<u64, String> {
         let status = self.status();
         if !status.is_leader {
-            return Err("this manager does not lead".to_owned());
+            return Err("this manager is not the leader".to_owned());
         }
         let is_candidate = |(id, progress): &(&u64, &FollowerProgress)| {
             let is_voter = status.members.get(id).is_some_and(|(_, voter)| *voter);
@@ -498,8 +500,8 @@ impl RaftHandle {
             .max_by_key(|(_, progress)| progress.matched);
         let Some((&to, _)) = best else {
             return Err(match target {
-                Some(to) => format!("manager {to} has no vote, or cannot be reached"),
-                None => "no other manager has a vote and can be reached".to_owned(),
+                Some(to) => format!("manager {to} is not a voter, or is unreachable"),
+                None => "no other voting manager is reachable".to_owned(),
             });
         };
 

@@ -143,8 +143,8 @@ impl RaftLogStorage<TypeConfig> for LogStore {
         // Raft would count the missing entries as applied, and skip them when they come.
         if committed.map(|id| id.index) > self.store.log_bounds().last.map(|last| last.index) {
             return Err(io::Error::other(
-                "committed changes are missing from the log, probably because most managers got old copies of their \
-                 disks; see 'Old disks' in docs/MANAGERS.md",
+                "committed changes are missing from the log, probably because most managers' disks \
+                 were restored from old copies; see 'Old disks' in docs/MANAGERS.md",
             ));
         }
         self.store.save_committed(committed.as_ref().map(position));

@@ -429,7 +429,7 @@ impl RaftPeer {
             self.peers.inner.failures.record(self.target, &self.node.address, &decoded);
         }
         decoded.map_err(|error| {
-            tracing::debug!(member = self.target, address = %self.node.address, %error, "not reached");
+            tracing::debug!(member = self.target, address = %self.node.address, %error, "a call to another manager failed");
             Unreachable::new(&error).into()
         })
     }
@@ -444,7 +444,7 @@ impl RaftNetworkV2<TypeConfig> for RaftPeer {
         option: RPCOption,
     ) -> Result<AppendEntriesResponse<TypeConfig>, RPCError<TypeConfig>> {
         if self.peers.inner.is_muted.load(Ordering::Relaxed) {
-            return Err(Unreachable::new(&io::Error::other("this leader gives way")).into());
+            return Err(Unreachable::new(&io::Error::other("this leader is stepping down")).into());
         }
         let has_entries = !rpc.entries.is_empty();
         let before = rpc.prev_log_id.map_or(0, |id| id.index);

@@ -65,8 +65,8 @@ fn should_resign(status: &RaftStatus) -> bool {
 /// A transfer of leadership would need a follower with the whole log, which is just what is missing.
 async fn resign(replica: &RaftHandle) {
     tracing::warn!(
-        "most managers answer heartbeats, but cannot work with this leader; giving way to another one. Check the MTU, the \
-         bandwidth and the firewalls between the managers"
+        "stepping down as leader: most managers answer heartbeats, but their other traffic with \
+         this manager fails. Check the MTU, the bandwidth and the firewalls between the managers"
     );
     let settings = replica.raft().runtime_config();
     // With the longest log, this manager would win the election again.

@@ -132,7 +132,7 @@ pub(crate) fn header_out(meta: &SnapshotMeta, rows: u64) -> v1::SnapshotHeader {
 pub(crate) fn header_in(header: v1::SnapshotHeader) -> io::Result<SnapshotMeta> {
     if header.format != SNAPSHOT_FORMAT {
         return Err(invalid(format!(
-            "a snapshot has format {}, this keyhole knows format {SNAPSHOT_FORMAT}",
+            "a snapshot has format {}, but this keyhole supports only format {SNAPSHOT_FORMAT}",
             header.format
         )));
     }
