@@ -63,17 +63,32 @@ pub struct Constraint {
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum ConstraintError {
     #[error(
-        "constraint {text:?} has neither '==' nor '!='; write for example node.labels.zone==eu, or 'node.hostname in a,b'"
+        "constraint {text:?} has neither '==' nor '!='; {}",
+        advice(text, "write for example node.labels.zone==eu, or 'node.hostname in a,b'")
     )]
     NoOperator { text: String },
     /// The text left of the operator is not a known attribute, or has a label key that is not
     /// allowed.
     #[error(
-        "constraint {text:?}: {attribute:?} is unknown; known are node.id, node.hostname and node.labels.KEY"
+        "constraint {text:?}: {attribute:?} is unknown; {}",
+        advice(text, "use node.id, node.hostname or node.labels.KEY")
     )]
     Attribute { text: String, attribute: String },
     #[error("constraint {text:?}: the value must have 1 to 1024 bytes and no control characters")]
     Value { text: String },
+}
+
+/// Suggests the constraint that was meant, if `text` is only missing `node.` or a second `=`.
+fn advice(text: &str, fallback: &str) -> String {
+    let text = text.trim();
+    let mut corrected = format!("node.{}", text.strip_prefix("node.").unwrap_or(text));
+    if split_at_operator(text).is_none() {
+        corrected = corrected.replacen('=', "==", 1);
+    }
+    match corrected.parse::<Constraint>() {
+        Ok(constraint) => format!("write '{constraint}'"),
+        Err(_) => fallback.to_owned(),
+    }
 }
 
 impl Constraint {
@@ -239,6 +254,20 @@ mod tests {
             "==x",
         ] {
             assert!(text.parse::<Constraint>().is_err(), "{text:?}");
+        }
+    }
+
+    #[test]
+    fn errors_suggest_the_right_form() {
+        for (text, expected) in [
+            ("hostname==x", "write 'node.hostname==x'"),
+            ("node.hostname=x", "write 'node.hostname==x'"),
+            ("labels.zone=eu", "write 'node.labels.zone==eu'"),
+            ("node.role==manager", "use node.id, node.hostname or node.labels.KEY"),
+            ("eu", "for example node.labels.zone==eu"),
+        ] {
+            let error = text.parse::<Constraint>().unwrap_err().to_string();
+            assert!(error.contains(expected), "{error}");
         }
     }
 

@@ -27,10 +27,11 @@ pub struct AssignmentDelta {
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum DeltaError {
     #[error(
-        "a change applies to revision {applies_to}, but this node has {have}: a part is missing"
+        "an update from the manager applies to revision {applies_to}, but this node has revision \
+         {have}: an earlier update is missing"
     )]
     Gap { applies_to: Revision, have: Revision },
-    #[error("a change names task {0}, which was never assigned")]
+    #[error("an update from the manager refers to task {0}, which was never assigned")]
     UnknownTask(TaskId),
     #[error("the manager changed grant {} of task {task}, but that task has no such grant on this node", grant.0)]
     UnknownGrant { task: TaskId, grant: GrantId },

@@ -67,7 +67,7 @@ const CAUSES: &[(&[&str], Diagnosis)] = &[
     ),
     (
         &["http request to an https server", "http response to https client"],
-        Diagnosis("the address confuses http and https"),
+        Diagnosis("the address has the wrong scheme (http or https)"),
     ),
     // AWS and Kubernetes
     (&["(throttlingexception)"], Diagnosis::THROTTLED),
@@ -166,7 +166,7 @@ const CAUSES: &[(&[&str], Diagnosis)] = &[
         ],
         Diagnosis("the server closed the connection"),
     ),
-    (&["command not found", ": not found"], Diagnosis("a program that it needs is not installed")),
+    (&["command not found", ": not found"], Diagnosis("a required program is not installed")),
     (&["no such file"], Diagnosis("a file is missing")),
 ];
 

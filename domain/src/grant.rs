@@ -49,8 +49,22 @@ pub enum GrantSpecError {
         "invalid field {field:?} in --secret: must be key=value (source, field, target, uid, gid, mode, version, reads)"
     )]
     NotKeyValue { field: String },
+    /// `NAME:PATH`, as for a volume. The text is not shown, because it could be `NAME:VALUE`.
     #[error(
-        "invalid field {key:?} in --secret: known are source, field, target, uid, gid, mode, version and reads"
+        "--secret does not accept NAME:PATH; write --secret source=NAME,target=PATH, with a path \
+         below /run/secrets"
+    )]
+    VolumeSyntax,
+    #[error("--secret accepts one secret; repeat it for each: --secret NAME1 --secret NAME2")]
+    SeveralNames,
+    #[error(
+        "--secret needs source= before the name when options follow; write \
+         --secret source={name},KEY=VALUE"
+    )]
+    NameWithOptions { name: SecretName },
+    #[error(
+        "invalid field {key:?} in --secret: the fields are source, field, target, uid, gid, mode, \
+         version and reads"
     )]
     UnknownKey { key: String },
     #[error("field {key:?} is given twice in --secret")]
@@ -64,7 +78,9 @@ pub enum GrantSpecError {
     #[error(transparent)]
     Target(#[from] TargetError),
     #[error(
-        "invalid {key} {text:?} in --secret: must be a number from 0 to 4294967294 (names differ between machines)"
+        "invalid {key} {text:?} in --secret: must be a number from 0 to 4294967294, because names \
+         differ between machines; look it up with '{}' where the program runs",
+        lookup_command(key)
     )]
     Owner { key: &'static str, text: String },
     /// The text after `mode=` is not a valid mode.
@@ -76,6 +92,22 @@ pub enum GrantSpecError {
     /// The text after `reads=` is not a known pattern.
     #[error(transparent)]
     Reads(#[from] ReadPatternError),
+}
+
+fn lookup_command(key: &str) -> &'static str {
+    if key == "uid" { "id -u USER" } else { "getent group GROUP" }
+}
+
+/// The error for a `field` of the spec `text` that has no `=`.
+fn missing_key_error(text: &str, field: &str) -> GrantSpecError {
+    if !text.contains('=') {
+        return GrantSpecError::SeveralNames;
+    }
+    let is_first = text.split(',').next() == Some(field);
+    match field.parse::<SecretName>() {
+        Ok(name) if is_first => GrantSpecError::NameWithOptions { name },
+        _ => GrantSpecError::NotKeyValue { field: field.to_owned() },
+    }
 }
 
 /// Largest uid or gid; the kernel uses 4294967295 for "no id".
@@ -105,14 +137,16 @@ struct Fields<'a> {
 impl<'a> Fields<'a> {
     fn parse(text: &'a str) -> Result<Self, GrantSpecError> {
         let mut fields = Self::default();
+        if text.split([',', '=']).next().is_some_and(|first| first.contains(':')) {
+            return Err(GrantSpecError::VolumeSyntax);
+        }
         if !text.contains([',', '=']) {
             fields.source = Some(text);
             return Ok(fields);
         }
         for field in text.split(',') {
-            let (key, value) = field
-                .split_once('=')
-                .ok_or_else(|| GrantSpecError::NotKeyValue { field: field.to_owned() })?;
+            let (key, value) =
+                field.split_once('=').ok_or_else(|| missing_key_error(text, field))?;
             let (key, slot) = match key.to_ascii_lowercase().as_str() {
                 "source" | "src" => ("source", &mut fields.source),
                 "field" => ("field", &mut fields.field),
@@ -214,7 +248,12 @@ mod tests {
     #[test]
     fn errors_mention_the_field() {
         for (text, word) in [
-            ("db,target=x", "db"),
+            ("db,target=x", "--secret source=db,"),
+            ("db:/etc/app/pw", "source=NAME,target=PATH"),
+            ("db,db2", "--secret NAME1 --secret NAME2"),
+            ("source=db,ro", "must be key=value"),
+            ("source=db,uid=www-data", "id -u"),
+            ("source=db,gid=www-data", "getent group"),
             ("source=db,colour=red", "colour"),
             ("target=x", "source is required"),
             ("source=", "source is required"),

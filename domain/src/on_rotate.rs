@@ -54,10 +54,22 @@ impl OnRotate {
 /// A text that is not an [`OnRotate`].
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum OnRotateError {
-    #[error("there is no signal {0:?}: use one of {names}", names = SIGNALS.join(", "))]
+    #[error("unknown signal {0:?}: use one of {names}", names = SIGNALS.join(", "))]
     Signal(String),
-    #[error("{0:?} is none of these: signal:NAME such as signal:HUP, reload, restart")]
+    /// The message ends with the list of actions, so that a caller can extend it.
+    #[error("{}; the actions are signal:NAME such as signal:HUP, reload, restart", explain(.0))]
     Kind(String),
+}
+
+/// Says why `text` is not an action, and what was probably meant.
+fn explain(text: &str) -> String {
+    if let Ok(signal) = format!("signal:{text}").parse::<OnRotate>() {
+        return format!("to send this signal, write {signal}");
+    }
+    match text.split(' ').find(|word| matches!(*word, "reload" | "restart")) {
+        Some(action) => format!("commands are not supported, so write just '{action}'"),
+        None => format!("unknown action {text:?}"),
+    }
 }
 
 impl FromStr for OnRotate {
@@ -106,6 +118,18 @@ mod tests {
         assert_eq!("reload".parse(), Ok(OnRotate::Reload));
         let OnRotate::Signal(last) = "signal:SYS".parse().unwrap() else { panic!("a signal") };
         assert_eq!(last.number(), 31);
+    }
+
+    #[test]
+    fn errors_suggest_the_right_form() {
+        for (text, expected) in [
+            ("SIGUSR1", "write signal:USR1"),
+            ("systemctl reload nginx", "write just 'reload'"),
+            ("docker restart web", "write just 'restart'"),
+        ] {
+            let error = text.parse::<OnRotate>().unwrap_err().to_string();
+            assert!(error.contains(expected), "{error}");
+        }
     }
 
     #[test]

@@ -58,7 +58,8 @@ pub struct PodPattern {
 /// A text that is not a [`PodPattern`].
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 #[error(
-    "invalid pods {0:?}: write NAMESPACE/SERVICEACCOUNT, such as shop/web or 'shop/*', with small letters, digits, - . and *"
+    "invalid pods {0:?}: write NAMESPACE/SERVICEACCOUNT, such as shop/web or 'shop/*', with \
+     lowercase letters, digits, '-', '.' and '*'"
 )]
 pub struct PodPatternError(String);
 

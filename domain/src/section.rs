@@ -11,7 +11,7 @@ pub struct SectionName(String);
 
 /// A text that is not a [`SectionName`].
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
-#[error("invalid prefix {0:?}: write the beginning of a secret's name, such as shop.")]
+#[error("invalid prefix {0:?}: write the start of a secret name, such as 'shop.'")]
 pub struct SectionNameError(String);
 
 impl SectionName {

@@ -25,17 +25,21 @@ pub struct Target(Arc<str>);
 pub enum TargetError {
     #[error("target {text:?} does not name a file")]
     Empty { text: String },
-    #[error("target {text:?} has '..'; a target stays below {MOUNT}")]
+    #[error("target {text:?} contains '..'; a target must stay below {MOUNT}")]
     Parent { text: String },
     #[error("target {text:?} is outside {MOUNT}; give a relative path, or one below {MOUNT}")]
     Outside { text: String },
     #[error("target {text:?} has a control character")]
     Control { text: String },
     #[error(
-        "target {text:?} has a name that is reserved: those that begin with '..', '.set' or '.keyhole'"
+        "target {text:?} uses a reserved name: names must not begin with '..', '.set' or \
+         '.keyhole'"
     )]
     Reserved { text: String },
-    #[error("target is too long: at most {MAX_COMPONENT} bytes a component and {MAX_TOTAL} in all")]
+    #[error(
+        "target is too long: the limit is {MAX_COMPONENT} bytes per path component, and \
+         {MAX_TOTAL} bytes in total"
+    )]
     TooLong,
 }
 

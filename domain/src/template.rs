@@ -147,7 +147,7 @@ impl<'a> ParsedTemplate<'a> {
             return Err(parser.error("the file is in UTF-16: save it as UTF-8"));
         }
         if text.len() > MAX_SECRET_BYTES {
-            return Err(parser.error("a template has at most 512,000 bytes"));
+            return Err(parser.error("a template can have at most 512,000 bytes"));
         }
         let mut template = Self { inputs: Vec::new(), parts: Vec::new() };
         let mut count = 0;
@@ -155,7 +155,7 @@ impl<'a> ParsedTemplate<'a> {
             let mut before = parser.take(length);
             count += 1;
             if count > MAX_PLACEHOLDERS {
-                return Err(parser.error("a template has at most 1,000 placeholders"));
+                return Err(parser.error("a template can have at most 1,000 placeholders"));
             }
             let begins_line = parser.pos == parser.line_start;
             parser.take(2);
@@ -236,8 +236,8 @@ impl<'a> Parser<'a> {
         }
         if keyword != b"secret" {
             return Err(start.error(
-                "only secret \"NAME\" can follow {{, because templates have no conditions, loops or variables; for the \
-                 signs themselves, write {{ \"{{\" }}",
+                "only secret \"NAME\" can follow {{, because templates have no conditions, loops \
+                 or variables; for literal braces, write {{ \"{{\" }}",
             ));
         }
         self.skip_space();
@@ -245,10 +245,10 @@ impl<'a> Parser<'a> {
         let name: SecretName = str::from_utf8(&self.quoted()?)
             .ok()
             .and_then(|name| name.parse().ok())
-            .ok_or_else(|| name_start.error("no secret can have this name"))?;
+            .ok_or_else(|| name_start.error("invalid secret name"))?;
         let input = inputs.iter().position(|known| *known == name).unwrap_or(inputs.len());
         if input == MAX_TEMPLATE_INPUTS {
-            return Err(name_start.error("a template has at most 256 different secrets"));
+            return Err(name_start.error("a template can use at most 256 different secrets"));
         }
         if input == inputs.len() {
             inputs.push(name);
@@ -262,7 +262,7 @@ impl<'a> Parser<'a> {
         while self.rest().trim_ascii_start().starts_with(b"|") {
             self.skip_space();
             if functions.len() == MAX_FUNCTIONS {
-                return Err(self.error("a placeholder has at most 8 functions"));
+                return Err(self.error("a placeholder can have at most 8 functions"));
             }
             self.take(1);
             self.skip_space();
@@ -278,7 +278,11 @@ impl<'a> Parser<'a> {
                 self.skip_space();
                 match String::from_utf8(self.quoted()?.into_owned()) {
                     Ok(key) if key.len() <= MAX_FIELD_BYTES => TemplateFunction::Field(key),
-                    _ => return Err(start.error("a field's key is a text of at most 256 bytes")),
+                    _ => {
+                        return Err(
+                            start.error("a field's key must be UTF-8 text of at most 256 bytes")
+                        );
+                    }
                 }
             }
             b"trim" => TemplateFunction::Trim,
@@ -292,7 +296,8 @@ impl<'a> Parser<'a> {
             b"properties" => TemplateFunction::Properties,
             b"env" => TemplateFunction::Env,
             _ => return Err(start.error(
-                "the functions are field \"KEY\", trim, base64, base64decode, json, url, sh, dotenv, env, properties and pgpass",
+                "unknown function; the functions are field \"KEY\", trim, base64, base64decode, \
+                 json, url, sh, dotenv, env, properties and pgpass",
             )),
         })
     }
@@ -304,7 +309,7 @@ impl<'a> Parser<'a> {
             self.take(1);
         }
         if !self.rest().starts_with(b"}}") {
-            return Err(self.error("}} has to be here, or | and a function"));
+            return Err(self.error("expected }}, or | and a function"));
         }
         self.take(2);
         Ok(trims)
@@ -314,7 +319,7 @@ impl<'a> Parser<'a> {
     fn quoted(&mut self) -> Result<Cow<'a, [u8]>, TemplateError> {
         let start = *self;
         let &[quote @ (b'"' | b'`')] = self.take(1) else {
-            return Err(start.error("a text in straight double quotes has to be here"));
+            return Err(start.error("expected a string in straight double quotes"));
         };
         let is_plain = |byte: &u8| *byte != quote && (quote == b'`' || !b"\\\n".contains(byte));
         let mut text = Cow::from(self.take_while(is_plain));
@@ -378,14 +383,14 @@ mod tests {
             ("{{- with secret `hunter2` }}", "line 1, column 5: templates have no 'with'"),
             ("{{/* hunter2 */}}", "line 1, column 3: only secret"),
             ("{{-secret \"x\"}}", "line 1, column 3: only secret"),
-            ("{{ secret hunter2 }}", "line 1, column 11: a text in straight"),
-            ("{{ secret \"hunter2!\" }}", "line 1, column 11: no secret can"),
-            ("{{ secret \"x\" | hunter2 }}", "line 1, column 17: the functions"),
-            ("{{ secret \"x\" hunter2 }}", "line 1, column 15: }} has"),
-            ("{{ secret \"x\"-}}", "line 1, column 14: }} has"),
+            ("{{ secret hunter2 }}", "line 1, column 11: expected a string"),
+            ("{{ secret \"hunter2!\" }}", "line 1, column 11: invalid secret name"),
+            ("{{ secret \"x\" | hunter2 }}", "line 1, column 17: unknown function"),
+            ("{{ secret \"x\" hunter2 }}", "line 1, column 15: expected }}"),
+            ("{{ secret \"x\"-}}", "line 1, column 14: expected }}"),
             ("{{ \"hunter2\n\" }}", "line 1, column 4: this quote"),
             ("{{ \"hunter2\\", "line 1, column 12: a quoted text"),
-            ("{{ secret \"x\"", "line 1, column 14: }} has"),
+            ("{{ secret \"x\"", "line 1, column 14: expected }}"),
         ] {
             let error = ParsedTemplate::parse(text.as_bytes()).unwrap_err().to_string();
             assert!(error.starts_with(place) && !error.contains("hunter2"), "{text}: {error}");

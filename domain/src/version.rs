@@ -12,7 +12,7 @@ pub struct Version(NonZeroU64);
 
 /// Why a text cannot be parsed as a version.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
-#[error("version {text:?} is not a whole number from 1 up")]
+#[error("version {text:?} is not a positive integer")]
 pub struct VersionError {
     text: String,
 }

@@ -3,7 +3,8 @@
 use super::TemplateFunction::{Base64Decode, Dotenv, Env, Json, Properties, Sh};
 use super::{ParsedTemplate, TemplatePart};
 
-const DOUBLE_QUOTING: &str = "a quoting function stands inside quotes, so the program gets quotes as a part of the value; remove the quotes around the placeholder";
+const DOUBLE_QUOTING: &str = "the function already adds quotes, so the program would get the extra quotes as part of the \
+     value; remove the quotes around the placeholder";
 const NEWLINE_AFTER_BYTES: &str = "a newline follows the decoded bytes, which damages a binary file; end the placeholder with -}}";
 
 impl ParsedTemplate<'_> {

@@ -94,7 +94,7 @@ fn dotenv(value: &[u8], out: Output<'_>) -> Result<(), ValueError> {
         || str::from_utf8(value).is_err();
     if is_ambiguous {
         return Err(ValueError::Unsupported(
-            r"has ', ${, \\, a last \, a carriage return or a byte that is no text, on which the readers of .env files disagree: choose another value, or use sh",
+            r"has ', ${, \\, a trailing \, a carriage return or binary data, which .env parsers handle inconsistently: choose another value, or use sh",
         ));
     }
     out(b"'");
@@ -167,7 +167,8 @@ fn env(value: &[u8], out: Output<'_>) -> Result<(), ValueError> {
     for (key, json) in fields {
         if !is_variable_name(&key) {
             return Err(ValueError::Unsupported(
-                "has a key that is no name for a variable: for env, use only letters, digits and _, and no digit first",
+                "has a key that is not a valid variable name: for env, use only letters, digits \
+                 and _, and do not start with a digit",
             ));
         }
         for text in [separator, &key, "='"] {
@@ -258,7 +259,7 @@ fn unescape(mut text: &str, out: Output<'_>) -> Result<(), ValueError> {
     while let Some(at) = text.find('\\') {
         out(&text.as_bytes()[..at]);
         let (ch, rest) = split_escape(&text[at..])
-            .ok_or(ValueError::Unsupported("has half of a character in this field"))?;
+            .ok_or(ValueError::Unsupported("has an invalid Unicode escape in this field"))?;
         out(ch.encode_utf8(&mut [0; 4]).as_bytes());
         text = rest;
     }

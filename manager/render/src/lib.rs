@@ -24,9 +24,9 @@ pub enum ValueError {
     /// A function cannot encode or decode the value.
     #[error("{0}")]
     Unsupported(&'static str),
-    #[error("makes the result larger than 512,000 bytes")]
+    #[error("makes the rendered secret larger than 512,000 bytes")]
     TooLarge,
-    #[error("cannot be filled in: {0}")]
+    #[error("cannot be rendered: {0}")]
     Lock(#[from] LockError),
 }
 
