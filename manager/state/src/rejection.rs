@@ -1,6 +1,8 @@
 //! The reasons why a command can be refused, with the error messages for operators. A refused
 //! command changes nothing, and all managers refuse it for the same reason.
 
+mod message;
+
 use keyhole_domain::{
     ClusterId, LabelsError, MAX_CONSTRAINT_BYTES, MAX_CONSTRAINTS, MAX_GRANTS, NodeId,
     SHORT_ID_LEN, Target, Version, first_release,
@@ -27,7 +29,10 @@ pub enum RejectionKind {
     PermissionDenied,
 }
 
-/// Why a command was refused. The text is the error message for the operator.
+/// Why a command was refused. Callers get [`Self::message`].
+///
+/// Do not reword the `Display` texts, or the phrases in the fields: they are stored in the audit
+/// log. A restarted manager encodes each event again, and reports a line that differs.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum Rejection {
     #[error("this cluster is not initialised; start its first manager with --init")]
