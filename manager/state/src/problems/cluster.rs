@@ -26,7 +26,7 @@ impl Collector<'_> {
             self.add(Problem::new(
                 ProblemKind::NoSandbox,
                 "",
-                "a rotator runs without its own user and sandbox; for the reason, on its machine",
+                "a rotator runs without its own user and sandbox; to see why, run on its machine",
                 "journalctl -u keyhole-rotator -g sandbox",
             ));
         }
@@ -48,7 +48,8 @@ impl Collector<'_> {
             let kind = if facts.has_quorum { ProblemKind::Cluster } else { ProblemKind::NoQuorum };
             let mut text = facts.health.clone();
             if !facts.has_quorum && self.facts.kubernetes.is_some() {
-                text += "; if volumes are lost for good, see 'Most managers are lost' in docs/KUBERNETES.md";
+                text += "; if volumes are permanently lost, see 'Most managers are lost' in \
+                     docs/KUBERNETES.md";
             }
             self.add(Problem::new(kind, "", text, "keyhole manager ls"));
         }
@@ -66,11 +67,11 @@ impl Collector<'_> {
                     )
                 } else if state.store_report(manager.member).under.locked {
                     (
-                        "does not answer; it may have restarted and be locked; there",
+                        "is unreachable; it may have restarted and be locked; on that manager, run",
                         "keyhole status",
                     )
                 } else {
-                    ("does not answer", "keyhole manager ls")
+                    ("is unreachable", "keyhole manager ls")
                 };
                 let problem =
                     Problem::new(ProblemKind::ManagerUnreachable, &manager.hostname, text, command);
@@ -82,7 +83,7 @@ impl Collector<'_> {
 
     fn check_certificates(&mut self, facts: &ClusterFacts) {
         if self.expires_within(CA_EXPIRY_WARNING_NANOS, facts.ca_expiry) {
-            let detail = "after that, no machine can connect";
+            let detail = "no machine can connect once the root CA has expired";
             let problem = self.expiry_problem(
                 "root CA",
                 "root CA",
@@ -94,7 +95,8 @@ impl Collector<'_> {
         }
         // Managers renew their own certificates long before they expire.
         if self.has_expired(facts.certificate_expiry) {
-            let detail = "compare its clock with those of the others";
+            let detail = "its certificate was not renewed; compare its clock with the other managers' \
+                 clocks";
             self.add(self.expiry_problem(
                 "manager",
                 "this manager",
@@ -117,9 +119,16 @@ impl Collector<'_> {
             let (detail, command) = if self.has_expired(expiry) {
                 ("remove this operator, and create it again", format!("keyhole operator rm {name}"))
             } else if expiry < certificate_expiry {
-                ("it ends with the previous root CA; as this operator", RENEW_COMMAND.to_owned())
+                (
+                    "the operator's certificate expires with the previous root CA; as this \
+                     operator, run",
+                    RENEW_COMMAND.to_owned(),
+                )
             } else if self.expires_within(warning_nanos, expiry) {
-                ("its certificate; as this operator", RENEW_COMMAND.to_owned())
+                (
+                    "the operator's certificate needs renewal; as this operator, run",
+                    RENEW_COMMAND.to_owned(),
+                )
             } else {
                 continue;
             };
@@ -130,12 +139,12 @@ impl Collector<'_> {
     fn check_backup(&mut self, cluster: &Cluster) {
         let text = match cluster.last_backup_at {
             None if self.visible.state.secrets().is_empty() => return,
-            None => "there is none".to_owned(),
+            None => "no backup is recorded".to_owned(),
             Some(_) if cluster.backup_predates_ca() => {
-                "the last one is older than the root CA".to_owned()
+                "the last backup is older than the root CA".to_owned()
             }
             Some(at) if self.age_nanos(at) > MAX_BACKUP_AGE_NANOS => {
-                format!("the last one was made {} ago", short_duration(self.age_nanos(at)))
+                format!("the last backup was {} ago", short_duration(self.age_nanos(at)))
             }
             Some(_) => return,
         };
@@ -147,8 +156,10 @@ impl Collector<'_> {
             && self.age_nanos(at) >= DAY_NANOS
         {
             let age = short_duration(self.age_nanos(at));
-            let text =
-                format!("the join token for managers was shown {age} ago, and gives all secrets");
+            let text = format!(
+                "the join token for managers was shown {age} ago, and gives access to all \
+                     secrets"
+            );
             let command = "keyhole cluster join-token --rotate --expiry 1h manager";
             self.add(Problem { at, ..Problem::new(ProblemKind::OldToken, "", text, command) });
         }
@@ -164,7 +175,7 @@ impl Collector<'_> {
             self.add(Problem::new(
                 ProblemKind::Quota,
                 "",
-                format!("{percent}% of it is used"),
+                format!("{percent}% of the storage quota is used"),
                 command,
             ));
         }
@@ -182,7 +193,8 @@ impl Collector<'_> {
                 self.add(Problem::new(
                     ProblemKind::ManualStart,
                     &manager.hostname,
-                    "stays locked after a restart, unlike the others; for auto-unlock, see --unlock-with",
+                    "stays locked after a restart, unlike the other managers; for auto-unlock, \
+                     see --unlock-with",
                     "keyhole manager run --help",
                 ));
             }
@@ -200,8 +212,9 @@ impl Collector<'_> {
                 })
             {
                 let text = format!(
-                    "joined {} ago under the name of a forcibly removed node; if you did not join it, run 'keyhole \
-                     cluster join-token --rotate worker' and 'keyhole node rm --force {}'",
+                    "joined {} ago under the name of a forcibly removed node; if you did not join \
+                     it, run 'keyhole cluster join-token --rotate node' and 'keyhole node rm \
+                     --force {}'",
                     short_duration(age),
                     node.id
                 );
@@ -225,12 +238,12 @@ impl Collector<'_> {
             if !store_work.is_empty() {
                 self.add(Problem::new(ProblemKind::Store, hostname, store_work, command));
             } else if state.store_is_behind(*member) {
-                let text = "its store is not under the new keys yet";
+                let text = "its database does not use the new keys yet";
                 self.add(Problem::new(ProblemKind::Store, hostname, text, command));
             }
         }
         if state.shred_progress().is_some_and(|progress| progress != ShredProgress::Done) {
-            let text = "it is not finished, so deleted values may still be on disks";
+            let text = "shredding is not finished, so deleted values may still be on disk";
             self.add(Problem::new(ProblemKind::Shred, "", text, command));
         }
     }

@@ -30,8 +30,8 @@ impl Collector<'_> {
                     if node.former_certificate
                         && let Some(deadline) = former_ca_deadline
                     {
-                        let detail =
-                            "it has to connect while the previous root CA is trusted; there";
+                        let detail = "this offline node must connect while the previous root CA is \
+                             trusted; on that node, run";
                         self.add(self.expiry_problem(
                             "node",
                             &node.hostname,
@@ -42,11 +42,13 @@ impl Collector<'_> {
                     }
                     offline_node_problem(node, *since, connected.get(&node.hostname).copied())
                 }
-                NodePollResult::TimedOut => {
-                    unknown("does not say what its tasks have read; there", "keyhole node status")
-                }
+                NodePollResult::TimedOut => unknown(
+                    "did not report in time what its tasks have read; on that node, run",
+                    "keyhole node status",
+                ),
                 NodePollResult::LostRecords => unknown(
-                    "has lost a record of what its tasks have read; this clears at the next read, or in 10 minutes; there",
+                    "has lost a record of what its tasks have read; this clears at the next read, \
+                     or in 10 minutes; on that node, run",
                     "journalctl -u keyhole-node -g 'state file'",
                 ),
                 NodePollResult::Truncated => unknown(
@@ -54,7 +56,8 @@ impl Collector<'_> {
                     &format!("keyhole node ps {id}"),
                 ),
                 NodePollResult::TooOld => unknown(
-                    "is too old to vouch for its tasks; after its upgrade",
+                    "runs a Keyhole release too old to report which versions its tasks use; \
+                     upgrade the node, then run on it",
                     "keyhole node reload",
                 ),
             };
@@ -75,16 +78,18 @@ impl Collector<'_> {
             }
             let hostname = self.hostname(node);
             let mut text = match (refusal, count) {
-                (Some(reason), 1) => format!("1 task on {hostname} has none: {reason}"),
-                (Some(reason), _) => format!("{count} tasks on {hostname} have none: {reason}"),
-                (None, 1) => format!("1 task on {hostname} waits for them"),
-                (None, _) => format!("{count} tasks on {hostname} wait for them"),
+                (Some(reason), 1) => format!("1 task on {hostname} has no secrets: {reason}"),
+                (Some(reason), _) => {
+                    format!("{count} tasks on {hostname} have no secrets: {reason}")
+                }
+                (None, 1) => format!("1 task on {hostname} is waiting for its secrets"),
+                (None, _) => format!("{count} tasks on {hostname} are waiting for their secrets"),
             };
             let name = visible_service.map_or(service, |service| service.name.as_str());
             let command = match visible_service {
                 Some(_) => format!("keyhole service ps {name}"),
                 None => {
-                    text += "; there";
+                    text += "; on that node, run";
                     "keyhole task ls".to_owned()
                 }
             };
@@ -101,10 +106,10 @@ fn offline_node_problem(node: &Node, since: Timestamp, namesake: Option<&Node>) 
     let id = node.id;
     let (text, command) = match namesake {
         Some(new) if new.joined_at > node.joined_at => (
-            "is not connected, and a new node has its name; if that is the same machine",
+            "is offline, and a new node has its name; if both are the same machine, run",
             format!("keyhole node replace {id} {}", new.id),
         ),
-        _ => ("is not connected, so its tasks get no changes", format!("keyhole node ps {id}")),
+        _ => ("is offline, so its tasks get no updates", format!("keyhole node ps {id}")),
     };
     Problem { at: since, ..Problem::new(ProblemKind::NodeOffline, &node.hostname, text, command) }
 }

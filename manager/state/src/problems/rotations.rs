@@ -30,7 +30,8 @@ impl Collector<'_> {
             if !visible.state.is_unmanaged_secret(name) || !visible.has_secret_name(name) {
                 continue;
             }
-            let text = "its rotator leaves it alone, because somebody else has made it; to replace its value";
+            let text = "is not rotated, because the rotator did not create it; to let the rotator \
+                 replace its value";
             let command = format!("keyhole rotator check --adopt {name}");
             self.add(Problem::new(ProblemKind::Rotation, name.as_str(), text.to_owned(), command));
         }
@@ -44,7 +45,8 @@ impl Collector<'_> {
         let (old, _) = rotation.unrevoked().filter(|(old, _)| *old < version).last()?;
         let time_left = short_duration(until.0.checked_sub(self.facts.now.0)?);
         let text = format!(
-            "no login with version {version} was seen; if it does not work, within {time_left}"
+            "no login with version {version} was seen; if that version does not work, roll back \
+             within {time_left}"
         );
         let command = rollback_command(&[(&rotation.name, old)]);
         Some(Problem::new(ProblemKind::NoLogin, rotation.name.as_str(), text, command))
@@ -61,7 +63,7 @@ impl Collector<'_> {
             if !is_managed && rotation.asked.is_none() {
                 return None;
             }
-            let text = "no rotator looks after it; on the rotator's machine";
+            let text = "no running rotator manages this secret; on the rotator's machine, run";
             return Some((text.to_owned(), "systemctl status keyhole-rotator".to_owned()));
         };
         if rotator.is_paused {
@@ -72,7 +74,8 @@ impl Collector<'_> {
             if !users.any(|service| state.tasks_of_service(service.id).next().is_some()) {
                 return None;
             }
-            let text = "tasks use it, but its database is stopped or was started without Keyhole; in its project";
+            let text = "tasks use this secret, but its database is stopped or was started without \
+                 Keyhole; in the Compose project's directory, run";
             return Some((text.to_owned(), "keyhole docker compose up -d".to_owned()));
         }
         let has_old_credential = rotation.unrevoked().any(|(version, credential)| {
@@ -95,6 +98,6 @@ impl Collector<'_> {
         let due = rotation.asked.map(|asked| asked.at).into_iter().chain(scheduled).min()?;
         let delay_nanos = self.age_nanos(due);
         (delay_nanos > ROTATION_GRACE_NANOS)
-            .then(|| (format!("a new credential is {} late", short_duration(delay_nanos)), command))
+            .then(|| (format!("the rotation is {} overdue", short_duration(delay_nanos)), command))
     }
 }

@@ -34,12 +34,15 @@ impl Collector<'_> {
             };
             let hostname = self.hostname(node);
             let at = secret.current_since();
-            let text = format!(
-                "{} on {hostname} uses version {version} of {}, {} after the rotation",
-                service.name,
-                secret.current,
-                short_duration(self.age_nanos(at))
-            );
+            let current = secret.current;
+            let detail = if secret.versions.get(version).is_some_and(|stored| stored.has_failed) {
+                format!(", which failed as a canary; restart the program to get version {current}")
+            } else {
+                let age = short_duration(self.age_nanos(at));
+                format!("; version {current} has been current for {age}")
+            };
+            let text =
+                format!("{} on {hostname} still uses version {version}{detail}", service.name);
             self.add(Problem {
                 at,
                 hostname,
@@ -106,7 +109,7 @@ impl Collector<'_> {
             let usage = match &names[..] {
                 // The caller must not learn whether a service outside its scope uses the secret.
                 [] if is_current && self.facts.cluster.is_none() => {
-                    format!("you see no service that uses {subject}")
+                    format!("no service that you can see uses {subject}")
                 }
                 [] => continue,
                 [service] => format!("{service} uses {subject}"),
@@ -181,14 +184,16 @@ impl Collector<'_> {
                 .all(|canary| canary.may_move || visible.state.is_task_running(&canary.task));
             let advice = if all_alive {
                 format!(
-                    "if no command judges it, pass it with --to {}, or end the trial",
+                    "if no command is still monitoring it, promote it with --to {}, or cancel the \
+                     canary",
                     canary_version.version
                 )
             } else {
-                "a task that had it has ended, perhaps because of it; end the trial".to_owned()
+                "a canary task has exited, perhaps because of this version; to cancel the canary"
+                    .to_owned()
             };
             let text = format!(
-                "version {} has had no verdict for {}; {advice}",
+                "version {} has been a canary for {}; {advice}",
                 canary_version.version,
                 short_duration(self.age_nanos(at))
             );
@@ -204,8 +209,8 @@ impl Collector<'_> {
         let names = self.facts.unused.clone();
         let [first, others @ ..] = &names[..] else { return };
         let no_user_text = match self.facts.cluster {
-            Some(_) => "no service has",
-            None => "you see no service that has",
+            Some(_) => "no service uses",
+            None => "no service that you can see uses",
         };
         let text = match others.len() {
             0 => format!("{first}: {no_user_text} it"),

@@ -51,7 +51,7 @@ impl Collector<'_> {
             let consequence =
                 if mismatch.is_forced { "" } else { ", so programs are not notified" };
             let text = format!(
-                "{}{consequence}; rotate the other file, or go back",
+                "{}{consequence}; rotate the other secret too, or roll back",
                 visible.describe_mismatch(mismatch)
             );
             self.add(Problem::new(ProblemKind::Mismatch, secret.name.as_str(), text, command));

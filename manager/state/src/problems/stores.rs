@@ -11,7 +11,7 @@ impl Collector<'_> {
                 self.add(problem);
             }
             if facts.has_rotator && !facts.warnings.is_empty() {
-                let text = format!("{}; on the rotator's machine", facts.warnings.join("; "));
+                let text = format!("{}; on the rotator's machine, run", facts.warnings.join("; "));
                 self.add(Problem::new(
                     ProblemKind::SyncNote,
                     &name.to_string(),
@@ -21,7 +21,8 @@ impl Collector<'_> {
             }
         }
         for (name, version) in &self.facts.behind_store {
-            let text = "it was rolled back, and differs from its external store; to get the store's value again";
+            let text = "was rolled back, and differs from its external store; to return to the external \
+                 store's value";
             let command = rollback_command(&[(name, *version)]);
             self.add(Problem::new(ProblemKind::SyncNote, name.as_str(), text, command));
         }
@@ -36,21 +37,23 @@ impl Collector<'_> {
         };
         let (mut text, command) = if !facts.has_rotator {
             (
-                "no rotator follows its store; if that is wanted, free its secrets with 'secret update --origin-rm'".to_owned(),
+                "no rotator syncs from this external store; if that is intended, detach its \
+                 secrets with 'keyhole secret update --origin-rm NAME'"
+                    .to_owned(),
                 find_rotator.to_owned(),
             )
         } else if !facts.problem.is_empty() {
             (self.describe_failure(facts), check_command(name))
         } else if age > facts.interval.saturating_add(ROTATION_GRACE_NANOS) {
-            ("its run has not finished".to_owned(), check_command(name))
+            ("the sync is overdue".to_owned(), check_command(name))
         } else {
             return None;
         };
         match facts.last_success.0 {
-            0 => text += "; no success is known",
-            _ => text += &format!("; last success {} ago", short_duration(age)),
+            0 => text += "; no successful sync is recorded",
+            _ => text += &format!("; last successful sync {} ago", short_duration(age)),
         }
-        text += "; on the rotator's machine";
+        text += "; on the rotator's machine, run";
         let problem = Problem::new(ProblemKind::Sync, &name.to_string(), text, command);
         Some(Problem { at: facts.last_success, ..problem })
     }

@@ -35,9 +35,9 @@ impl Collector<'_> {
             let name = &secret.name;
             let version = secret.current;
             let text = match exits.len() {
-                1 => format!("a task ended just after it got version {version} of {name}"),
+                1 => format!("a task exited just after it got version {version} of {name}"),
                 count => {
-                    format!("{count} tasks ended just after they got version {version} of {name}")
+                    format!("{count} tasks exited just after they got version {version} of {name}")
                 }
             };
             let command = match self.visible.state.rollback_target(secret.id) {
