@@ -39,7 +39,7 @@ fn describe(scoped: ScopedState<'_>, holders: &[Holder]) -> Vec<String> {
     for holder in holders {
         let service = match holder.service_id.and_then(|id| scoped.service(id)) {
             Some(_) => holder.service.as_str(),
-            None => "one outside your scope",
+            None => "(outside your scope)",
         };
         let node = holder.node.and_then(|node| scoped.state.nodes().get(&node));
         let hostname = node.map_or("a node", |node| node.hostname.as_str());
@@ -75,7 +75,7 @@ fn describe(scoped: ScopedState<'_>, holders: &[Holder]) -> Vec<String> {
         ("service", copying, " has read it and no other version since, so it may have a copy"),
         ("service", pinning, " pins it"),
         ("a node has lost its record of the reads of service", unrecorded, ""),
-        ("nobody knows what was read on", unknown, ""),
+        ("it is unknown what was read on", unknown, ""),
         ("tasks can still read it on", serving, ""),
     ] {
         if !names.is_empty() {
@@ -133,7 +133,7 @@ mod tests {
         let scope = Scope::new(&[], &["api".to_owned()]).unwrap();
         assert_eq!(
             blockers(&scope, CURRENT, &[Reason::Pin]),
-            ["service one outside your scope pins it"]
+            ["service (outside your scope) pins it"]
         );
     }
 

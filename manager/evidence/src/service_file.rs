@@ -179,7 +179,7 @@ fn plan_removal(state: &State, service: &Service) -> (ServiceChange, ServiceDiff
     if !service.spec.grants.is_empty()
         && state.tasks_of_service(service.id).any(|task| task.end.is_none())
     {
-        warnings.push(format!("service {name} has running tasks, which lose their files"));
+        warnings.push(format!("service {name} has running tasks, which lose their secrets"));
     }
     let change =
         ServiceChange { id: service.id, name: name.clone(), expected: service.index, spec: None };

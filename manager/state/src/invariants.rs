@@ -68,7 +68,7 @@ impl State {
         let unlock = &cluster.store_keys.unlock;
         for key in cluster.keyring.values().chain([&cluster.ca_key]).chain(unlock) {
             if !key.seals.keys().eq(self.voters().iter()) {
-                return Err(format!("{key:?} is not sealed for exactly those that vote"));
+                return Err(format!("{key:?} is not sealed for exactly the voting members"));
             }
         }
         Ok(())
@@ -79,7 +79,7 @@ impl State {
         if names.len() == self.operators.len() {
             Ok(())
         } else {
-            Err("two operators have one name".into())
+            Err("two operators have the same name".into())
         }
     }
 
@@ -110,7 +110,9 @@ impl State {
                 return Err(format!("secret {name}: current version {} is gone", secret.current));
             }
             if secret.versions.numbers().next_back().is_none_or(|newest| newest > secret.last) {
-                return Err(format!("secret {name}: a version is above the last one made"));
+                return Err(format!(
+                    "secret {name}: a version is higher than the last version created"
+                ));
             }
             let rotation = self.rotations.get(&secret.id);
             let unrevoked_count = rotation.map_or(0, |rotation| rotation.unrevoked().count());
@@ -179,14 +181,14 @@ impl State {
 
     fn verify_tasks(&self) -> Result<(), String> {
         if !self.tasks.is_index_consistent() {
-            return Err("an index of the tasks differs from them".into());
+            return Err("the task indexes differ from the tasks".into());
         }
         for task in self.tasks.values() {
             if !self.services.contains_key(&task.service) {
-                return Err(format!("task {} is of no service", task.id));
+                return Err(format!("task {} belongs to an unknown service", task.id));
             }
             if !self.nodes.contains_key(&task.node) {
-                return Err(format!("task {} is on no node", task.id));
+                return Err(format!("task {} is on an unknown node", task.id));
             }
         }
         Ok(())

@@ -198,8 +198,9 @@ impl State {
             return Ok(());
         }
         let why = format!(
-            "it comes from {}, not from {}; correct this rotator's path, or replace the values with those from there: \
-             'keyhole rotator check --adopt \"{}\"'",
+            "it comes from {}, not from {}; correct the path in the rotator's configuration, or \
+             switch to the new path and replace the values with 'keyhole rotator check --adopt \
+             \"{}\"'",
             recorded.store, item.store, item.section
         );
         Err(Rejection::NameTaken { name: secret.name.to_string(), why })

@@ -27,7 +27,7 @@ pub enum ScopeError {
          characters and ? for one"
     )]
     Pattern { text: String },
-    #[error("{count} patterns given; a scope has at most {MAX_PATTERNS} of each kind")]
+    #[error("{count} patterns given; a scope can have at most {MAX_PATTERNS} of each kind")]
     TooMany { count: usize },
 }
 

@@ -425,7 +425,8 @@ impl State {
 
     pub(crate) fn verify_results(&self) -> Result<(), String> {
         for template in self.templates.values() {
-            let result = self.secrets.get(&template.secret).ok_or("a template has no result")?;
+            let result =
+                self.secrets.get(&template.secret).ok_or("a template has no rendered secret")?;
             let made_from = result.versions.get(result.current).map(|current| &current.inputs);
             let inputs = self.current_inputs(result.id);
             let is_plain =
@@ -436,7 +437,7 @@ impl State {
                 || !old.all(|old| template.all_inputs().any(|input| input == old.secret))
             {
                 return Err(format!(
-                    "result {} is made from {made_from:?}, and has {template:?}",
+                    "secret {} is rendered from {made_from:?}, but has {template:?}",
                     result.name
                 ));
             }

@@ -150,7 +150,7 @@ pub struct Decoder {
     partial: Option<EventLine>,
 }
 
-const SUPPRESSED: &str = "has only counted some refused requests, because there were too many";
+const SUPPRESSED: &str = "did not log every refused request, because there were too many";
 
 impl Decoder {
     pub fn new(line_kinds: LineKinds) -> Self {
@@ -297,12 +297,16 @@ impl OtherLine {
         let at = self.at.as_deref().and_then(parse_time);
         let time = |timestamped: Option<Timestamped>| timestamped.map(|timestamped| timestamped.at);
         let gaps = [
-            (time(self.snapshot), Missing::Changes, "got the earlier changes as a snapshot"),
-            (time(self.missing), Missing::All, "has lost lines of its audit"),
-            (time(self.rewritten), Missing::All, "has lines that were rewritten"),
-            (time(self.unknown), Missing::Changes, "has lines of changes that its store lacks"),
+            (time(self.snapshot), Missing::Changes, "received the earlier changes as a snapshot"),
+            (time(self.missing), Missing::All, "has lost lines of its audit log"),
+            (time(self.rewritten), Missing::All, "has audit log lines that were rewritten"),
+            (
+                time(self.unknown),
+                Missing::Changes,
+                "has logged changes that are missing from its database",
+            ),
             (time(self.lost_reads), Missing::Reads, "has a node that could not report all reads"),
-            (self.lost.and(at), Missing::All, "could not write some lines"),
+            (self.lost.and(at), Missing::All, "could not write some lines of its audit log"),
             (self.suppressed.and(at), Missing::Refusals, SUPPRESSED),
         ];
         gaps.into_iter().find_map(|(at, missing, reason)| Some(Gap::new(at?, missing, reason)))
@@ -323,7 +327,7 @@ fn gap_before(event: &Event) -> Option<Gap> {
     }
     let (missing, reason) = match &*event.action {
         "cluster.restore" => (Missing::All, "was restored from a backup"),
-        "cluster.force-new" => (Missing::All, "began a new cluster without the other managers"),
+        "cluster.force-new" => (Missing::All, "started a new cluster without the other managers"),
         "node.join" if !event.undo.tasks.is_empty() => {
             (Missing::Reads, "had a node that was replaced before it could report all reads")
         }
@@ -352,7 +356,7 @@ fn write_time<S: serde::Serializer>(nanos: &u64, serializer: S) -> Result<S::Ok,
 
 fn read_time<'de, D: serde::Deserializer<'de>>(deserializer: D) -> Result<u64, D::Error> {
     parse_time(<&str>::deserialize(deserializer)?)
-        .ok_or_else(|| serde::de::Error::custom("not a time"))
+        .ok_or_else(|| serde::de::Error::custom("invalid timestamp"))
 }
 
 /// The inverse of [`format_time`].

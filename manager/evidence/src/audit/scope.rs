@@ -9,7 +9,7 @@ use super::event::{Change, ChangeKind, Event, Facts, Grant, Object, Route};
 use super::value::{SecretRef, SecretVersionRef};
 
 /// Stands for the name of a result outside the scope, if one of its inputs is inside.
-const HIDDEN_RESULT: &str = "(a result outside your scope)";
+const HIDDEN_RESULT: &str = "(a rendered secret outside your scope)";
 
 impl SecretRef {
     pub(super) fn is_in(&self, scope: &Scope) -> bool {

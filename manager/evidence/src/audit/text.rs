@@ -158,13 +158,13 @@ impl Display for Refusal {
             return write!(f, "in use by {}", joined(&self.users, ", "));
         }
         f.write_str(match self.kind {
-            RefusalKind::NotFound => "something was not found",
+            RefusalKind::NotFound => "an object was not found",
             RefusalKind::AlreadyExists => "the name is taken",
-            RefusalKind::FailedPrecondition => "not possible in the state at that time",
-            RefusalKind::Aborted => "another change came first",
+            RefusalKind::FailedPrecondition => "the cluster's state did not allow it",
+            RefusalKind::Aborted => "it conflicted with a concurrent change",
             RefusalKind::InvalidArgument => "the request is invalid",
-            RefusalKind::ResourceExhausted => "a limit is reached",
-            RefusalKind::PermissionDenied => "the caller may not do this",
+            RefusalKind::ResourceExhausted => "a limit was reached",
+            RefusalKind::PermissionDenied => "permission denied",
             RefusalKind::Unknown => "only a viewer without a scope sees the reason",
         })
     }

@@ -93,7 +93,7 @@ impl<'a> Report<'a> {
         if let (Some(_), Some(retry_command)) =
             (&self.assessment.progress.pause, self.retry_command())
         {
-            lines.push(format!("to try again: {retry_command}"));
+            lines.push(format!("to retry: {retry_command}"));
         }
         if finding.kind == FindingKind::Missing && self.assessment.progress.needs_attention() {
             lines.push(format!(
@@ -214,7 +214,7 @@ impl<'a> Report<'a> {
             let (purpose, command) = self.remedy(change, finding);
             (purpose.to_owned(), command)
         };
-        let text = format!("after a change of {changed}, {}; {purpose}", self.describe(finding));
+        let text = format!("after {changed} changed, {}; {purpose}", self.describe(finding));
         Problem {
             at: change.at,
             names,
@@ -235,7 +235,7 @@ impl<'a> Report<'a> {
                 if self.inputs.is_restartable(&finding.replica) { "restart" } else { "none" };
             let name = &self.inputs.service.name;
             return (
-                "start it again, and give it a handler or stop the signals",
+                "start the program again, then add a signal handler or stop sending the signal",
                 format!("keyhole service update --on-rotate {action} {name}"),
             );
         }
@@ -243,8 +243,8 @@ impl<'a> Report<'a> {
             Some((&secret.name, self.inputs.state.check_rollback(secret.id, Some(previous?)).ok()?))
         });
         match &Vec::from_iter(rollback_targets)[..] {
-            [] => ("see its log, and its tasks", self.ps_command()),
-            targets => ("to go back", rollback_command(targets)),
+            [] => ("check the program's log, and list the tasks", self.ps_command()),
+            targets => ("to roll back", rollback_command(targets)),
         }
     }
 
@@ -285,9 +285,9 @@ impl<'a> Report<'a> {
             }
             FindingKind::Crashed => "has exited",
             FindingKind::KeepsExiting => "keeps exiting",
-            FindingKind::RestartFailed => "has failed to restart",
+            FindingKind::RestartFailed => "failed to restart",
             FindingKind::Refused => "may not be stopped",
-            FindingKind::Missing => "has no running successor",
+            FindingKind::Missing => "has no running replacement",
             FindingKind::Unhealthy => "is not healthy",
             FindingKind::Unread => "has not read the new version",
             FindingKind::Stopping => "is being restarted",
@@ -304,7 +304,8 @@ impl<'a> Report<'a> {
         let reason = match replica.platform {
             Platform::Job => "it is a job or a one-off container",
             _ => {
-                "it is neither a unit nor a container of a reachable engine, so nothing would start it again"
+                "it is neither a systemd unit nor a container of a reachable engine, so nothing \
+                 would start it again"
             }
         };
         format!("{} is not restarted: {reason}", self.location(replica))

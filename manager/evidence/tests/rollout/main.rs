@@ -171,9 +171,7 @@ fn a_failure_outlasts_the_rollback_until_the_replica_has_been_healthy_for_a_minu
     world.exit_after_signal(0, ExitStatus::Code(1));
     world.roll_back(Version::FIRST);
     world.wait(3600);
-    assert!(
-        world.problem(ProblemKind::TasksFailing).unwrap().text.starts_with("after a change of pw")
-    );
+    assert!(world.problem(ProblemKind::TasksFailing).unwrap().text.starts_with("after pw changed"));
     world.restart(0);
     world.wait(55);
     assert!(world.problem(ProblemKind::TasksFailing).is_some());

@@ -138,8 +138,8 @@ impl ExistingSecret {
     /// The warning for [`ApplyAction::KeepUnknown`].
     pub fn unknown_file_warning(&self) -> String {
         format!(
-            "secret {0} keeps its value: it was rotated so often that Keyhole cannot tell whether its file has \
-             changed; to take the file, type 'keyhole secret apply {0} FILE'",
+            "secret {0} keeps its value: it was rotated so often that Keyhole cannot tell whether \
+             its file has changed; to import the file, run 'keyhole secret apply {0} FILE'",
             self.name
         )
     }

@@ -41,7 +41,8 @@ impl Candidates {
         match ranked.max() {
             Some((_, task)) => Ok(task),
             None => Err(refusal(&format!(
-                "no task of {name} is on a connected node of 0.3 or later; see 'keyhole service ps {name}'"
+                "no task of {name} is on a connected node with Keyhole 0.3 or later; see 'keyhole \
+                 service ps {name}'"
             ))),
         }
     }
@@ -56,7 +57,8 @@ pub fn candidates(
     for task in scoped.state.unpinned_tasks(secrets) {
         let Some(service) = scoped.service(task.service) else {
             return Err(refusal(
-                "a service outside your scope has the secret, and you could not watch it; name tasks with --canary-task",
+                "a service outside your scope uses the secret, and you cannot monitor its tasks; \
+                 choose tasks with --canary-task",
             ));
         };
         let candidates = services
@@ -94,7 +96,8 @@ pub fn find_tasks(
             (Some(task), None) if prefix.len() >= SHORT_ID_LEN => tasks.insert(task.id),
             _ => {
                 return Err(PlanError::InvalidArgument(format!(
-                    "no running task {prefix:?} follows the secret: take an id from 'keyhole secret status', with at least {SHORT_ID_LEN} characters"
+                    "no running task {prefix:?} would get the new version: copy at least \
+                     {SHORT_ID_LEN} characters of a task id from 'keyhole secret status'"
                 )));
             }
         };
@@ -113,7 +116,7 @@ pub fn check_mismatches(mismatches: &[Mismatch]) -> Result<(), PlanError> {
 
 fn refusal(reason: &str) -> PlanError {
     PlanError::FailedPrecondition(format!(
-        "cannot try the new version, so nothing has changed: {reason}"
+        "cannot start the canary, so nothing has changed: {reason}"
     ))
 }
 
@@ -171,10 +174,11 @@ pub fn abandoned_warning(scoped: ScopedState<'_>, canary: ValueKey) -> Option<St
     }
     Some(match scoped.secret(id) {
         Some(secret) => format!(
-            "this ends the trial of {}; its canary version {version} has no verdict, and is not current",
+            "this cancels the canary of {}; version {version} has neither passed nor failed, and \
+             is not current",
             secret.name
         ),
-        None => "this ends the trial of a secret outside your scope".to_owned(),
+        None => "this cancels the canary of a secret outside your scope".to_owned(),
     })
 }
 

@@ -95,7 +95,8 @@ pub fn split_item_warnings(
             .filter(|other| items.iter().all(|item| item.id != other.id));
         if let Some(other) = left.find_map(|other| scoped.secret(other.id)) {
             let text = format!(
-                "{} has changed together with {}, which keeps its value; you may have to roll that back too",
+                "{} was changed together with {}, which keeps its value; you may have to roll \
+                 back both",
                 secret.name, other.name
             );
             warnings.push((secret.id, text));

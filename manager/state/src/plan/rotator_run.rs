@@ -18,7 +18,7 @@ pub fn parse_run(state: &State, text: &str) -> Result<Revision, PlanError> {
     let (run_era, index): (u64, u64) = text
         .split_once('-')
         .and_then(|(era, index)| Some((era.parse().ok()?, index.parse().ok()?)))
-        .ok_or_else(|| PlanError::invalid(format!("{text:?} is not the number of a run")))?;
+        .ok_or_else(|| PlanError::invalid(format!("invalid rotator run id {text:?}")))?;
     let incarnation = if run_era == era(state) { state.revision().incarnation } else { 0 };
     Ok(Revision { incarnation, index })
 }

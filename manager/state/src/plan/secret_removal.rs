@@ -47,8 +47,9 @@ pub fn explain_rejection(
     let Rejection::InUse { name, services } = &rejection else { return rejection.into() };
     if scoped.state.users_of(secret).next().is_none() {
         return PlanError::FailedPrecondition(format!(
-            "secret '{name}' is in use by {}, through a grant with field= or a pinned result: remove that grant; a \
-             previous spec counts until the service is updated again",
+            "secret '{name}' is in use by {}, through a grant with field= or a pinned version of \
+             a rendered secret: remove that grant; a previous spec counts until the service is \
+             updated again",
             services.join(", ")
         ));
     }
@@ -61,8 +62,9 @@ pub fn explain_rejection(
         && let Some(Secret { name: secret, .. }) = scoped.secret(secret)
     {
         return PlanError::FailedPrecondition(format!(
-            "secret {secret} is in use by containers of {service} that were started with it: wait until they are \
-             replaced, or take it from them with 'keyhole service update {service} --secret-rm {secret}'"
+            "secret {secret} is in use by containers of {service} that were started with it: wait \
+             until they are replaced, or revoke it with 'keyhole service update {service} \
+             --secret-rm {secret}'"
         ));
     }
     if scoped.state.users_of(secret).all(|service| spec_grants(service, secret)) {

@@ -43,7 +43,7 @@ impl GrantArgs<'_> {
         if self.uid == u32::MAX || self.gid == u32::MAX {
             let max = u32::MAX - 1;
             let message =
-                format!("secret {}: uid and gid are numbers from 0 to {max}", secret.name);
+                format!("secret {}: uid and gid must be numbers from 0 to {max}", secret.name);
             return Err(PlanError::invalid(message));
         }
         Ok(GrantRequest {

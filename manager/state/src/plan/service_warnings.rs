@@ -30,7 +30,8 @@ fn contradictory(name: &ServiceName, spec: &ServiceRequest) -> Option<String> {
         .iter()
         .find_map(|first| Some((first, constraints.iter().find(|other| first.excludes(other))?)))?;
     Some(format!(
-        "no node meets both {first} and {second}, so service {name} runs nowhere; for either of them, write '{}'",
+        "no node meets both {first} and {second}, so service {name} cannot run; to allow either, \
+         write '{}'",
         first.or(second)
     ))
 }
@@ -47,8 +48,8 @@ fn wrong_case(state: &State, name: &ServiceName, spec: &ServiceRequest) -> Optio
             .values()
             .find(|node| node.hostname.eq_ignore_ascii_case(wanted) && node.hostname != wanted)?;
         Some(format!(
-            "the constraint of service {name} names {wanted}, but the node is called {}, and upper and lower case make a \
-             difference until cluster level 1; write {} instead",
+            "the constraint of service {name} says {wanted}, but the node is called {}, and host \
+             names are case-sensitive below cluster level 1; write {} instead",
             node.hostname, node.hostname
         ))
     })
@@ -89,6 +90,6 @@ mod tests {
         assert_eq!(warnings(&["node.hostname==n0"]), "");
         assert!(warnings(&[]).contains("has no constraint"));
         assert!(warnings(&["node.hostname==n1"]).contains("cannot start yet"));
-        assert!(warnings(&["node.hostname==n0", "node.hostname==n1"]).contains("runs nowhere"));
+        assert!(warnings(&["node.hostname==n0", "node.hostname==n1"]).contains("cannot run"));
     }
 }

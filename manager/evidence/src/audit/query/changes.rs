@@ -13,7 +13,7 @@ use crate::audit::gap::{Gap, Gaps, Missing};
 pub const MAX_CHANGES: usize = 10_000;
 /// The reason of the gap that marks a truncated result.
 pub const TOO_MANY_CHANGES: &str =
-    "has more changes than one answer takes; ask for them with --until";
+    "has more changes than fit in one response; list the earlier changes with --until";
 /// A row's text is truncated to this length, unless the query filters by secret or service.
 const MAX_TEXT_BYTES: usize = 1_000;
 /// The limit for the text of all rows together.

@@ -18,14 +18,18 @@ use crate::audit::event::{Event, Object, Rights, Route, Token};
 use crate::audit::gap::{Gap, Gaps, Missing};
 use crate::audit::value::{SecretRef, SecretVersionRef};
 
-const UNKNOWN_ROUTES: &str = "has a template or setting of theirs from before cluster level 3, whose line does not say which services it affected";
+const UNKNOWN_ROUTES: &str = "did not record which services were affected by a template or setting that this operator \
+     changed before cluster level 3";
 const EARLIER_ROUTES: Gap = Gap::new(
     Gap::ALWAYS,
     Missing::Changes,
-    "does not show all their earlier changes, which may still redirect secrets",
+    "does not show all of this operator's earlier changes, which may still redirect secrets",
 );
-const UNKNOWN_RIGHTS: Gap =
-    Gap::new(Gap::ALWAYS, Missing::Changes, "no longer has the line with their role and scope");
+const UNKNOWN_RIGHTS: Gap = Gap::new(
+    Gap::ALWAYS,
+    Missing::Changes,
+    "no longer has the audit event with this operator's role and scope",
+);
 
 /// A point in the audit log. `index` is 0 for a request that is not in the Raft log.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, PartialOrd, Ord)]

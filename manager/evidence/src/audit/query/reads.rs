@@ -19,10 +19,10 @@ const REMOVED_SECRET_ID: &str = "gone";
 const TOO_MANY: Gap = Gap::new(
     Gap::ALWAYS,
     Missing::Reads,
-    "has more reads than one answer takes; name a secret, service or node",
+    "has more reads than fit in one response; filter by secret, service or node",
 );
 const REMOVED_BEFORE_REPORT: &str =
-    "has a read of a secret that was removed before the report came, so its inputs are unknown";
+    "logged a read of a secret that had been removed by then, so the secret's inputs are unknown";
 
 /// Rounds down to midnight UTC. Queries for reads start there, because a node reports only the
 /// first read of each day.

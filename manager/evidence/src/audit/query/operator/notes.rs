@@ -17,18 +17,18 @@ impl OperatorHistory {
         let mut notes: Vec<String> = self.describe_reach(state, viewer).into_iter().collect();
         if !self.is_active && !self.routes.is_empty() {
             notes.push(format!(
-                "their changes still apply, and may send new values to them, too; before you rotate, review \
-                 'keyhole audit changes --actor {name}'"
+                "this operator's changes still apply, and may expose new values too; before you \
+                 rotate, review 'keyhole audit changes --actor {name}'"
             ));
         }
         if viewer.is_limited() {
             return notes;
         }
-        for (token, history) in [("worker", &self.worker_token), ("manager", &self.manager_token)] {
+        for (token, history) in [("node", &self.worker_token), ("manager", &self.manager_token)] {
             if history.periods().any(|(_, replaced)| replaced == Moment::NEVER) {
                 notes.push(format!(
-                    "they have seen a join token that was not replaced; before you rotate, run \
-                     'keyhole cluster join-token --rotate {token}'"
+                    "this operator has seen a join token that was not replaced; before you \
+                     rotate, run 'keyhole cluster join-token --rotate {token}'"
                 ));
             }
         }
@@ -37,7 +37,7 @@ impl OperatorHistory {
             operators.filter(|name| self.created_operators.contains(*name)).collect();
         if !created.is_empty() {
             notes.push(format!(
-                "they have created these operators, and may have kept their files: {}",
+                "this operator created other operators, and may have kept their credentials: {}",
                 created.join(", ")
             ));
         }
@@ -51,7 +51,9 @@ impl OperatorHistory {
         held_rights.extend(state.find_operator(name).map(operator_rights));
         if held_rights.is_empty() {
             parse_uid(name)?;
-            return Some(format!("{name} is a user on a manager, and so could reach every secret"));
+            return Some(format!(
+                "{name} is a local user on a manager, and so could access every secret"
+            ));
         }
         let parsed: Vec<(Role, Scope)> = held_rights.iter().filter_map(Rights::parse).collect();
         let visible: Vec<&Secret> = state.scoped_to(viewer).secrets().collect();
@@ -61,10 +63,12 @@ impl OperatorHistory {
         let share = format!("{} of today's {} secrets", reached.count(), visible.len());
         // The operator's patterns may reveal names outside the viewer's scope.
         if viewer.is_limited() {
-            return Some(format!("the role and scope of {name} could reach {share} in your scope"));
+            return Some(format!(
+                "the role and scope of {name} allowed access to {share} in your scope"
+            ));
         }
         let rights: BTreeSet<String> = held_rights.iter().map(Rights::describe).collect();
-        Some(format!("as {}, {name} could reach {share}", Vec::from_iter(rights).join(" and as ")))
+        Some(format!("as {}, {name} could access {share}", Vec::from_iter(rights).join(" and as ")))
     }
 }
 
