@@ -39,7 +39,7 @@ impl DecodeError {
     }
 
     pub fn missing(field: &'static str) -> Self {
-        Self::newer(field, format!("missing, or of a newer keyhole than this one, {VERSION}"))
+        Self::newer(field, format!("missing, or written by a newer keyhole than {VERSION}"))
     }
 
     fn newer(field: &'static str, reason: String) -> Self {
@@ -58,8 +58,8 @@ impl DecodeError {
     /// wrote this field.
     pub fn unknown(field: &'static str, kind: u32) -> Self {
         let reason = format!(
-            "it is of kind {kind}, which this keyhole {VERSION} does not know: a newer one wrote it; start that \
-             version here"
+            "kind {kind} is unknown to keyhole {VERSION}, because a newer version wrote it; \
+             upgrade this manager"
         );
         Self::newer(field, reason)
     }
@@ -97,8 +97,8 @@ fn level_in(level: u32) -> Result<u32> {
         return Ok(level);
     }
     let reason = format!(
-        "the cluster is at level {level}, and this keyhole {VERSION} knows levels up to {NEWEST_LEVEL}; start a newer \
-         version here"
+        "the cluster is at level {level}, but keyhole {VERSION} supports only levels up to \
+         {NEWEST_LEVEL}; upgrade this manager"
     );
     Err(DecodeError::newer("level", reason))
 }

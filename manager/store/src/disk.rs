@@ -199,7 +199,8 @@ pub fn leave_room(file: &File) -> io::Result<()> {
     let disk = rustix::fs::fstatvfs(file)?;
     let [free, total] = [disk.f_bavail, disk.f_blocks].map(|n| n.saturating_mul(disk.f_frsize));
     if free < COMMIT_RESERVE_BYTES.min(total / 8) {
-        let reason = format!("the last {free} bytes of its disk are reserved for the store");
+        let reason =
+            format!("the last {free} bytes of its disk are reserved for the manager's database");
         return Err(io::Error::new(io::ErrorKind::StorageFull, reason));
     }
     Ok(())

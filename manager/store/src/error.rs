@@ -6,49 +6,55 @@ use std::io;
 
 /// What to do with a store that cannot be used. The only manager of a cluster has nothing to join, and
 /// its directory may be the last copy of all secrets.
-const ADVICE: &str = "If other managers run: remove this one with 'keyhole manager rm', empty its data folder and \
-                      join again. If this is the only one: keep this folder, and restore a backup with 'keyhole \
-                      cluster restore' into an empty one";
+const ADVICE: &str = "If other managers are running: remove this manager with 'keyhole manager rm', empty its data \
+     directory and join again. If this is the only manager: keep its data directory, and restore \
+     a backup into an empty directory with 'keyhole cluster restore'";
 
 /// Why the store refused something or failed. The error can be cloned, because one failure is
 /// reported to every waiting caller.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum StoreError {
     #[error(
-        "{dir} holds no store. If this manager had one, is its disk mounted? To begin, use 'keyhole cluster init' or \
-         'keyhole cluster join', or --init or --join"
+        "{dir} contains no database. If this manager has run before, check that its disk is \
+         mounted. To set up a new manager, use 'keyhole cluster init' or 'keyhole cluster join', \
+         or start it with --init or --join"
     )]
     NotInitialised { dir: String },
-    #[error("{dir} already holds a store; start without --init, or choose another data folder")]
+    #[error(
+        "{dir} already contains a database; start without --init, or choose another data directory"
+    )]
     AlreadyInitialised { dir: String },
-    #[error("{dir} is in use by another manager; stop that one first")]
+    #[error("{dir} is in use by another manager; stop that manager first")]
     InUse { dir: String },
-    #[error("{file} is missing although {other} is there. If it was moved, put it back. {ADVICE}")]
+    #[error("{file} is missing although {other} exists. If it was moved, put it back. {ADVICE}")]
     Missing { file: String, other: String },
     #[error(
-        "{old} and {new} belong to two different stores; move away either the files store.*, or the files snapshot-*, \
-         log-* and mark-*"
+        "{old} and {new} belong to two different databases; move away either the files store.*, \
+         or the files snapshot-*, log-* and mark-*"
     )]
     TwoStores { old: String, new: String },
     #[error(
-        "{file} has format {found}, this keyhole knows formats up to {known}; start a newer keyhole"
+        "{file} has format {found}, but this keyhole supports only formats up to {known}; upgrade \
+         keyhole"
     )]
     NewerFormat { file: String, found: u32, known: u32 },
-    #[error("this keyhole is too old for {file}: {what}. Nothing is lost: start a newer keyhole")]
+    #[error("this keyhole is too old for {file}: {what}. No data is lost; upgrade keyhole")]
     Newer { file: String, what: String },
     /// The given key does not open the store. The key may belong to another store, or the store may
     /// have a new key by now.
     #[error(
-        "the key in {kek} does not open {file}; give the key file that the store was created with (--kek-file)"
+        "the key in {kek} cannot decrypt {file}; pass this database's current key file with \
+         --kek-file"
     )]
     WrongKey { file: String, kek: String },
     /// The file's content is not what the store wrote. For example, a bit was flipped, the file was
     /// cut off, or a row is missing.
-    #[error("{file} is damaged: {what}; nothing of it is served. {ADVICE}")]
+    #[error("{file} is damaged: {what}; the manager will not use it. {ADVICE}")]
     Damaged { file: String, what: String },
     #[error(
-        "{file} is older than what this manager acknowledged (commit {found}, acknowledged {acknowledged}), so this \
-         manager must not vote again. {ADVICE}. Without a backup, --force-new-cluster takes what is left"
+        "{file} is older than what this manager acknowledged (commit {found}, acknowledged \
+         {acknowledged}), so this manager must not vote again. {ADVICE}. Without a backup, \
+         --force-new-cluster recovers the remaining data"
     )]
     RolledBack { file: String, found: u64, acknowledged: u64 },
     #[error("no space left to write {file}; free space on its file system and start again")]
@@ -61,7 +67,7 @@ pub enum StoreError {
     Hole { expected: u64, found: u64 },
     #[error("cannot {doing}: {reason}")]
     Keys { doing: &'static str, reason: String },
-    #[error("the store is stopped")]
+    #[error("the manager's database is closed")]
     Stopped,
 }
 

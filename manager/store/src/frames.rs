@@ -137,7 +137,7 @@ impl FrameFile {
             return Ok(None);
         };
         if !content.starts_with(previous) {
-            return Err(self.damaged(format!("frame {} has lost the frame before it", end.number)));
+            return Err(self.damaged(format!("the frame before frame {} is missing", end.number)));
         }
         let message = TAG_LEN + MESSAGE_OFFSET..bytes.len() - TAG_LEN;
         let message = M::decode(Bytes::from(bytes).slice(message));
@@ -192,7 +192,7 @@ impl FrameFile {
     }
 
     pub(super) fn corrupt_frame_at(&self, at: u64) -> StoreError {
-        self.damaged(format!("the frame at byte {at} does not open"))
+        self.damaged(format!("the frame at byte {at} cannot be decrypted"))
     }
 
     pub(super) fn damaged(&self, what: impl Into<String>) -> StoreError {

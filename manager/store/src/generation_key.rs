@@ -39,10 +39,11 @@ impl GenerationKey {
         kek: &Kek,
         SealedFor { number: demand, locked }: SealedFor,
     ) -> Result<Self, StoreError> {
-        let dek = Key32::generate().map_err(|e| StoreError::keys("make the store's key", e))?;
+        let dek =
+            Key32::generate().map_err(|e| StoreError::keys("generate the database key", e))?;
         let wrapped_dek = kek
             .wrap(&dek, &identity.aad())
-            .map_err(|e| StoreError::keys("wrap the store's key", e))?;
+            .map_err(|e| StoreError::keys("wrap the database key", e))?;
         let header =
             SealedStore { format: FORMAT, identity, wrapped_dek, locked, generation, demand };
         Ok(Self { header, kek: kek.clone(), dek })
@@ -60,7 +61,7 @@ impl GenerationKey {
     pub(super) fn seal(&self, aad: &[u8], bytes: &mut [u8]) -> Result<(), StoreError> {
         let (salt, rest) = bytes.split_at_mut(SALT_LEN);
         let (content, tag) = rest.split_at_mut(rest.len() - TAG_LEN);
-        getrandom::fill(salt).map_err(|e| StoreError::keys("draw a salt", e))?;
+        getrandom::fill(salt).map_err(|e| StoreError::keys("generate a salt", e))?;
         let sealed = self.cipher(salt).seal(&[0; NONCE_LEN], aad, content);
         tag.copy_from_slice(&sealed.map_err(|e| StoreError::keys("seal", e))?);
         Ok(())
@@ -93,7 +94,7 @@ impl GenerationKey {
             let mut buffer = locked_copy(&[bytes])?;
             let secret = self.open(name.as_bytes(), buffer.as_mut_slice());
             let secret =
-                secret.ok_or_else(|| StoreError::keys("open the manager's own secret", name))?;
+                secret.ok_or_else(|| StoreError::keys("decrypt the manager's own secret", name))?;
             local_secrets.insert(name.clone(), Arc::new(locked_copy(&[secret])?));
         }
         Ok(local_secrets)

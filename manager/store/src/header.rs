@@ -83,7 +83,9 @@ impl SealedStore {
 
     pub(super) fn unwrap_key(&self, kek: &Kek, file: &str) -> Result<Key32, StoreError> {
         kek.unwrap(&self.wrapped_dek, &self.identity.aad()).map_err(|error| match error {
-            KeyError::Lock { reason } => StoreError::keys("lock the store's key in memory", reason),
+            KeyError::Lock { reason } => {
+                StoreError::keys("lock the database key in memory", reason)
+            }
             _ => StoreError::WrongKey { file: file.to_owned(), kek: kek.name().to_owned() },
         })
     }

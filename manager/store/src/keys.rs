@@ -34,9 +34,9 @@ pub enum KeyError {
     Exposed { file: String, mode: u32, uid: u32 },
     #[error("{file} is not a key file: it must hold {PREFIX} and {HEX_DIGITS} hexadecimal digits")]
     Malformed { file: String },
-    #[error("the wrapped key does not open")]
+    #[error("the wrapped key cannot be decrypted")]
     Wrong,
-    #[error("no memory for a key: {reason}")]
+    #[error("cannot lock memory for a key: {reason}")]
     Lock { reason: String },
 }
 

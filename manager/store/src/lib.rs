@@ -298,7 +298,7 @@ impl Store {
     ) -> Result<DraftGeneration, StoreError> {
         let generation_guard =
             self.shared.generation_lock.clone().try_lock_owned().map_err(|_| {
-                StoreError::keys("rewrite the store", "a rewrite is already running")
+                StoreError::keys("rewrite the database", "a rewrite is already running")
             })?;
         let disk = self.shared.lock().disk()?;
         let current = &self.snapshot().file.key;

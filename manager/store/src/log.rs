@@ -76,7 +76,10 @@ impl Log {
         {
             replayed.index.add_frames(batch.frame(file, span.clone()));
             for record in batch.records {
-                match record.change.ok_or_else(|| file.damaged("it has an unknown change"))? {
+                match record
+                    .change
+                    .ok_or_else(|| file.damaged("it contains an unknown record type"))?
+                {
                     LogChange::Entry(row) => {
                         replayed.index.push(&row).map_err(|e| file.damaged(e.to_string()))?
                     }

@@ -116,7 +116,7 @@ impl Store {
         let thread = thread::Builder::new()
             .name("store-writer".to_owned())
             .spawn(|| writer.run())
-            .map_err(|e| StoreError::io("start the writer of", &disk.dir(), &e))?;
+            .map_err(|e| StoreError::io("start the writer thread for", &disk.dir(), &e))?;
         self.writer = Some(WriterThread::new(thread));
         Ok(self)
     }

@@ -69,7 +69,7 @@ impl Snapshot {
         }
         let last = frames.pop().map(|range| file.read::<SnapshotPiece>(&range)).transpose()?;
         let summary = last.and_then(|frame| frame.summary);
-        let summary = summary.ok_or_else(|| file.damaged("its end is missing"))?;
+        let summary = summary.ok_or_else(|| file.damaged("it is truncated"))?;
         Ok(Self { file, summary, frames, size })
     }
 

@@ -55,7 +55,7 @@ impl StoreWriter {
             Ok(is_running) => return is_running,
             Err(error) => error,
         };
-        tracing::error!(%error, "the store has failed; nothing more is acknowledged");
+        tracing::error!(%error, "the database failed; this manager accepts no more writes");
         // This comes first. Otherwise, a caller's error could be reported as the reason why the
         // manager stops.
         if let Some(on_fatal) = self.on_fatal.take() {

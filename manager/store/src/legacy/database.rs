@@ -50,7 +50,7 @@ impl LegacyDatabase {
         let mut magic = [0; MAGIC.len()];
         file.read(0, &mut magic).map_err(|e| StoreError::io("read", &name, &e))?;
         if magic != MAGIC {
-            return Err(StoreError::damaged(&name, "it does not start like a store"));
+            return Err(StoreError::damaged(&name, "it does not start with a database header"));
         }
         let content = Content { file: Some(file), in_file: size, size, writes: Vec::new() };
         let db = Database::builder()

@@ -54,7 +54,7 @@ pub(crate) fn migrate(
     catch_redb_panic(&disk.name(STORE), || copy(disk, kek, load))?.install_first()?;
     tracing::info!(
         folder = disk.dir(),
-        "the store has format 2 now, which older versions cannot open"
+        "migrated the database to format 2, which older versions cannot open"
     );
     Ok(())
 }
@@ -70,7 +70,7 @@ fn copy(
         LegacyCipher { dek: header.unwrap_key(kek, &db.name)?, identity: header.identity.aad() };
     let tip =
         cipher.open("tip", b"", &mut db.meta("tip")?).and_then(|(_, tip)| Tip::decode(tip).ok());
-    let tip = tip.ok_or_else(|| db.damaged("its tip does not open"))?;
+    let tip = tip.ok_or_else(|| db.damaged("its last commit record cannot be decrypted"))?;
     // A rewrite may have been cut short after it had replaced the store, but not yet the mark.
     let mark = |file| read_mark(&**disk, file, &cipher);
     let acknowledged = mark(MARK).or_else(|error| mark(NEXT_MARK).map_err(|_| error))?;
@@ -86,7 +86,7 @@ fn copy(
         let mut sealed = sealed.to_vec();
         let (key, value) = cipher
             .open_named("row", &hash, &mut sealed)
-            .ok_or_else(|| db.damaged("a state row does not open"))?;
+            .ok_or_else(|| db.damaged("a state row cannot be decrypted"))?;
         load(key, value).map_err(|error| StoreError::io("read", &db.name, &error))?;
         let [key, value] = [key, value].map(Bytes::copy_from_slice);
         draft.put(EncodedRow { key, value: Some(value), again: false }).map(drop)
@@ -102,7 +102,7 @@ fn read_mark(disk: &dyn Disk, file: &str, cipher: &LegacyCipher) -> Result<u64, 
     file.read(0, &mut bytes).map_err(read_error)?;
     cipher
         .open_mark(&bytes)
-        .ok_or_else(|| StoreError::damaged(&name, "its number is not authentic"))
+        .ok_or_else(|| StoreError::damaged(&name, "its commit number failed authentication"))
 }
 
 fn read_log(
@@ -116,7 +116,7 @@ fn read_log(
         let mut sealed = sealed.to_vec();
         let (term, data) = cipher
             .open("log", &index.to_le_bytes(), &mut sealed)
-            .ok_or_else(|| db.damaged(format!("log entry {index} does not open")))?;
+            .ok_or_else(|| db.damaged(format!("log entry {index} cannot be decrypted")))?;
         if expected.next() != Some(index) {
             return Err(db.damaged(format!("log entry {index} is out of place")));
         }
@@ -140,7 +140,7 @@ fn read_local_secrets(
         let mut sealed = locked_copy(&[sealed])?;
         let (name, secret) = cipher
             .open_named("local", &hash, sealed.as_mut_slice())
-            .ok_or_else(|| db.damaged("a local row does not open"))?;
+            .ok_or_else(|| db.damaged("a local row cannot be decrypted"))?;
         local_secrets
             .insert(String::from_utf8_lossy(name).into_owned(), Arc::new(locked_copy(&[secret])?));
         Ok(())
