@@ -31,12 +31,13 @@ pub fn check(request: Request<()>) -> Result<Request<()>, Status> {
         Ok(0) | Err(_) => {
             let excerpt: String = text.chars().take(VERSION_LIMIT).collect();
             Err(Status::invalid_argument(format!(
-                "the request names the format {excerpt:?}, which is not a whole number from 1 up"
+                "invalid request format {excerpt:?}: it must be a positive integer"
             )))
         }
         Ok(format) if format > FORMAT => Err(Status::failed_precondition(format!(
-            "the request is of format {format}, and this keyhole {} reads formats up to {FORMAT}: upgrade it first \
-             (managers, then nodes, then the CLI)",
+            "the request uses format {format}, but the server runs keyhole {} and supports only \
+             formats up to {FORMAT}; upgrade the server first (managers, then nodes, then the \
+             CLI)",
             env!("CARGO_PKG_VERSION")
         ))),
         Ok(_) => Ok(request),

@@ -76,7 +76,7 @@ impl HttpConnection {
 pub async fn with_timeout<T>(
     call: impl Future<Output = Result<T, BoxError>>,
 ) -> Result<T, BoxError> {
-    tokio::time::timeout(CALL_TIMEOUT, call).await.map_err(|_| "no answer in time")?
+    tokio::time::timeout(CALL_TIMEOUT, call).await.map_err(|_| "the request timed out")?
 }
 
 async fn connect_tcp(host: &str, port: u16) -> std::io::Result<TcpStream> {

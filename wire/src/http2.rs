@@ -27,13 +27,13 @@ pub enum HandshakeError {
     /// The connection failed with an OS or TLS error.
     #[error(transparent)]
     Stream(io::Error),
-    #[error("the connection ended before the server answered")]
+    #[error("the connection closed before the server answered")]
     ClosedEarly,
 }
 
 /// The connection was already closed when a request was made on it.
 #[derive(Debug, thiserror::Error)]
-#[error("the connection ended")]
+#[error("the connection closed")]
 struct ConnectionEnded;
 
 /// Whether a call failed without being sent, because its connection was already closed. Such a call

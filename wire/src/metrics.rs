@@ -109,7 +109,7 @@ async fn listen(address: &str) -> TcpListener {
             Err(error) => {
                 if logged != Some(error.kind()) {
                     logged = Some(error.kind());
-                    tracing::error!(%error, address, "cannot serve metrics; trying again until this address is free");
+                    tracing::error!(%error, address, "cannot serve metrics; retrying until this address is free");
                 }
                 sleep(RETRY_DELAY).await;
             }

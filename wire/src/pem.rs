@@ -14,18 +14,18 @@ const BEGIN: &str = "-----BEGIN ";
 #[derive(Debug, thiserror::Error)]
 #[non_exhaustive]
 pub enum PemError {
-    #[error("it has no {0}: a section that begins with the line -----BEGIN {0}-----")]
+    #[error("it has no {0}: expected a section that begins with -----BEGIN {0}-----")]
     Missing(&'static str),
     #[error(
         "its private key is not in PKCS #8 (BEGIN PRIVATE KEY); convert it with 'openssl pkcs8 -topk8 -nocrypt'"
     )]
     KeyFormat,
     #[error(
-        "its line ends are missing, perhaps because it was copied through a variable or JSON; BEGIN and END must be on \
-         lines of their own"
+        "its line breaks are missing, perhaps because it was copied through a variable or JSON; \
+         BEGIN and END must be on lines of their own"
     )]
     LineEnds,
-    #[error("a section of it is damaged or cut off; copy the file again")]
+    #[error("a PEM section is damaged or truncated; copy the file again")]
     Damaged,
     /// There is no locked memory left for the key.
     #[error(transparent)]
@@ -96,10 +96,10 @@ mod tests {
     fn errors_are_specific_and_do_not_leak_the_key() {
         let cut = &KEY[..40];
         for (text, expected) in [
-            (KEY.replace('\n', " "), "line ends"),
-            (KEY.replace('\n', "\\n"), "line ends"),
-            (KEY.replace('\n', ""), "line ends"),
-            (KEY.replacen('\n', "", 1), "line ends"),
+            (KEY.replace('\n', " "), "line breaks"),
+            (KEY.replace('\n', "\\n"), "line breaks"),
+            (KEY.replace('\n', ""), "line breaks"),
+            (KEY.replacen('\n', "", 1), "line breaks"),
             (KEY.replace("END", "EMD"), "damaged"),
             (KEY.replace("TUFS", "T*FS"), "damaged"),
             (cut.to_owned(), "damaged"),

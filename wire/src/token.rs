@@ -26,11 +26,13 @@ const SECRET_LABEL: &[u8] = b"keyhole join token v1";
 #[non_exhaustive]
 pub enum TokenError {
     #[error(
-        "not a join token: one begins with KH-1-; 'keyhole cluster join-token -q' prints it alone"
+        "not a join token: it must begin with KH-1-; get the token with 'keyhole cluster \
+         join-token -q'"
     )]
     NotAToken,
     #[error(
-        "this join token is of a format that this keyhole does not know (it knows KH-1-): use the keyhole version of the managers"
+        "this join token has an unsupported format (expected KH-1-); use the same keyhole version \
+         as the managers"
     )]
     UnknownFormat,
     #[error("a join token has 4 parts joined by dashes; this one has {parts}: was it cut off?")]
@@ -47,7 +49,7 @@ pub enum TokenError {
 
 /// The kernel returned no random bytes for a new token.
 #[derive(Debug, thiserror::Error)]
-#[error("the kernel gave no random bytes: {0}")]
+#[error("cannot get random bytes from the kernel: {0}")]
 pub struct TokenRandomError(getrandom::Error);
 
 /// A join token. It lets a machine join one cluster.
@@ -211,9 +213,9 @@ mod tests {
         let text = JoinToken::generate(CA).unwrap().reveal();
         let (rest, secret) = text.rsplit_once('-').unwrap();
         let cases = [
-            (format!("SWMTKN-1-{secret}-{secret}"), "begins with KH-1-"),
-            (String::new(), "begins with KH-1-"),
-            (text.replacen("KH-1", "KH-2", 1), "does not know"),
+            (format!("SWMTKN-1-{secret}-{secret}"), "must begin with KH-1-"),
+            (String::new(), "must begin with KH-1-"),
+            (text.replacen("KH-1", "KH-2", 1), "unsupported format"),
             (rest.to_owned(), "has 3"),
             (format!("{}-x", text.as_str()), "has 5"),
             ("KH".to_owned(), "has 1"),

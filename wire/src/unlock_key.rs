@@ -21,11 +21,11 @@ pub const UNLOCK_KEY_LEN: usize = PREFIX.len() + DIGITS;
 #[derive(Debug, thiserror::Error)]
 #[non_exhaustive]
 pub enum UnlockKeyError {
-    #[error("not an unlock key: one begins with {PREFIX} (see `keyhole cluster unlock-key`)")]
+    #[error("not an unlock key: it must begin with {PREFIX} (see 'keyhole cluster unlock-key')")]
     NotAKey,
     #[error("an unlock key has {UNLOCK_KEY_LEN} characters, this has {len}: was it cut off?")]
     Length { len: usize },
-    #[error("the unlock key's checksum does not fit: was it mistyped?")]
+    #[error("the unlock key's checksum does not match: was it mistyped?")]
     Checksum,
     /// There is no locked memory left for the key.
     #[error(transparent)]

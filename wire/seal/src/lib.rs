@@ -41,10 +41,11 @@ pub enum SealError {
     BadKey,
     #[error("a sealed value of {len} bytes is too short: it needs at least {TAG_LEN}")]
     TooShort { len: usize },
-    #[error("{len} bytes are too many to seal at once")]
+    #[error("a value of {len} bytes is too large to seal")]
     TooLong { len: usize },
     #[error(
-        "the sealed value does not open: it was made for another receiver, connection or record, or was changed"
+        "cannot decrypt the sealed value: it was modified, or sealed for another receiver, \
+         connection or record"
     )]
     NotAuthentic,
     #[error("this sealing context is used up; open a new stream")]

@@ -27,15 +27,15 @@ const LAST_SECOND: u64 = 253_402_300_799;
 #[derive(Debug, thiserror::Error)]
 #[non_exhaustive]
 pub enum CertificateError {
-    #[error("{unix_seconds} s after 1970 is too late for a date in a certificate")]
+    #[error("the Unix time {unix_seconds} is out of range for a certificate")]
     Time { unix_seconds: u64 },
     #[error("the certificate request cannot be used: {0}")]
     Request(rcgen::Error),
     #[error("the request's key is not ECDSA P-256")]
     KeyKind,
-    #[error("cannot make a certificate: {0}")]
+    #[error("cannot generate a certificate: {0}")]
     Generate(#[from] rcgen::Error),
-    #[error("the kernel gave no random bytes: {0}")]
+    #[error("cannot get random bytes from the kernel: {0}")]
     Random(getrandom::Error),
     /// There is no locked memory left for the key.
     #[error(transparent)]

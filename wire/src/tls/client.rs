@@ -56,11 +56,13 @@ pub enum ConnectError {
     #[error("{addr}: {source}; give the address of a manager as HOST:PORT")]
     Address { addr: String, source: io::Error },
     #[error(
-        "{addr}: connection refused; the manager there is stopped, waits to be unlocked, or has another --listen address"
+        "{addr}: connection refused; the manager there is stopped, is waiting to be unlocked, or \
+         has a different --listen address"
     )]
     Refused { addr: String },
     #[error(
-        "{addr}: no answer within {} s; check the address, the firewall and that the manager runs",
+        "{addr}: no answer within {} s; check the address, the firewall and that the manager is \
+         running",
         .within.as_secs()
     )]
     TimedOut { addr: String, within: Duration },
@@ -74,19 +76,23 @@ pub enum ConnectError {
         "{addr}: the manager's certificate is not signed by this cluster's CA; is it a manager of another cluster?"
     )]
     UnknownIssuer { addr: String },
-    #[error("{addr}: its certificate is not a manager's; give the address of a manager")]
+    #[error(
+        "{addr}: the server's certificate is not a manager certificate; give the address of a \
+         manager"
+    )]
     NotAManager { addr: String },
-    #[error("{addr}: the manager refuses this side's certificate: {reason}")]
+    #[error("{addr}: the manager rejected this client's certificate: {reason}")]
     OwnCertificate { addr: String, reason: &'static str },
     /// Our certificate was signed by a root CA that the cluster no longer trusts. This refusal can
     /// be trusted, because the manager's own certificate was verified.
     #[error(
-        "{addr}: the cluster no longer trusts this side's certificate, because the root CA that signed it was replaced"
+        "{addr}: the cluster no longer trusts this client's certificate, because the root CA that \
+         signed it was replaced"
     )]
     RetiredCa { addr: String },
-    #[error("{addr}: it does not speak TLS 1.3; is it a keyhole manager? ({source})")]
+    #[error("{addr}: the server does not speak TLS 1.3; is it a keyhole manager? ({source})")]
     NotTls { addr: String, source: RustlsError },
-    #[error("{addr}: the manager ended the connection: {source}")]
+    #[error("{addr}: the manager closed the connection: {source}")]
     Closed { addr: String, source: io::Error },
     #[error("{addr}: {source}")]
     Setup { addr: String, source: Box<dyn std::error::Error + Send + Sync> },
@@ -179,7 +185,7 @@ async fn dial(addr: &str, timeouts: Timeouts) -> Result<TcpStream, ConnectError>
     let resolved = lookup_host(addr)
         .await
         .map_err(|source| ConnectError::Address { addr: addr.to_owned(), source })?;
-    let mut last_error = io::Error::new(io::ErrorKind::NotFound, "the name has no address");
+    let mut last_error = io::Error::new(io::ErrorKind::NotFound, "the host name does not resolve");
     let mut attempts = FuturesUnordered::new();
     for (index, candidate) in (0..).zip(resolved) {
         attempts.push(async move {
@@ -239,7 +245,7 @@ async fn http2_handshake(
 }
 
 fn closed_error() -> io::Error {
-    io::Error::new(io::ErrorKind::NotConnected, "the connection to the manager ended")
+    io::Error::new(io::ErrorKind::NotConnected, "the connection to the manager closed")
 }
 
 fn setup_error(

@@ -131,7 +131,7 @@ impl Connections {
 
 /// A snapshot of connections to close. Later connections are not included, so a rejected peer can
 /// reconnect and learn the reason.
-#[must_use = "they go on unless they are closed"]
+#[must_use = "the connections stay open unless they are closed"]
 pub struct SelectedConnections(Vec<Arc<CloseSignal>>);
 
 impl SelectedConnections {

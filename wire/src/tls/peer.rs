@@ -49,7 +49,7 @@ pub enum PeerIdentityError {
     Subject,
     #[error("the certificate's O is not a cluster id")]
     Cluster,
-    #[error("the certificate's OU is not a role of keyhole")]
+    #[error("the certificate's OU is not a Keyhole role")]
     Role,
     #[error("the certificate's CN is not an id of 25 characters")]
     Id,

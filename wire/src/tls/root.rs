@@ -53,27 +53,30 @@ pub enum RootError {
          an intermediate CA"
     )]
     NotSelfSigned,
-    #[error("it is not a CA certificate; make one with basicConstraints CA:TRUE")]
+    #[error("it is not a CA certificate; create one with basicConstraints CA:TRUE")]
     NotACa,
     /// The certificate does not allow its key to sign another CA. This must be allowed, because the
     /// key signs a certificate for the next root CA.
     #[error(
-        "it may not sign another CA (pathlen:0), but it has to sign the next root CA; make a certificate without a \
-         pathlen"
+        "it may not sign another CA (pathlen:0), but it has to sign the next root CA; create a \
+         certificate without a pathlen"
     )]
     PathLength,
     #[error(
-        "its keyUsage lacks keyCertSign; make a certificate with keyCertSign, or without a keyUsage"
+        "its keyUsage does not include keyCertSign; create a certificate with keyCertSign, or \
+         without a keyUsage"
     )]
     KeyUsage,
     #[error(
-        "it has the critical extension {0}, which keyhole does not know; make a certificate without it"
+        "it has the critical extension {0}, which Keyhole does not support; create a certificate \
+         without it"
     )]
     Critical(String),
     /// The certificate has no key id. Other certificates need this key id to name the CA that
     /// signed them.
     #[error(
-        "it has no subjectKeyIdentifier; make a certificate that has one, for example with 'openssl req -x509'"
+        "it has no subjectKeyIdentifier; create a certificate that has one, for example with \
+         'openssl req -x509'"
     )]
     NoKeyId,
     #[error(

@@ -117,8 +117,8 @@ impl Acceptor {
             Ok(Ok(conn)) => {
                 let _ = self.sender.send(Ok(conn)).await;
             }
-            Ok(Err(error)) => debug!(%addr, %error, "a handshake failed"),
-            Err(_elapsed) => debug!(%addr, "a handshake took too long"),
+            Ok(Err(error)) => debug!(%addr, %error, "TLS handshake failed"),
+            Err(_elapsed) => debug!(%addr, "TLS handshake timed out"),
         }
     }
 
@@ -231,7 +231,7 @@ impl Connected for TlsConn {
 }
 
 fn closed_error() -> io::Error {
-    io::Error::new(io::ErrorKind::ConnectionAborted, "this peer's connections were ended")
+    io::Error::new(io::ErrorKind::ConnectionAborted, "this peer's connections were closed")
 }
 
 impl AsyncRead for TlsConn {

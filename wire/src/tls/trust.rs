@@ -11,7 +11,7 @@ pub enum TlsError {
     NoRoots,
     #[error("root CA certificate {} is unusable: {source}", index + 1)]
     BadRoot { index: usize, source: rustls::Error },
-    #[error("no certificate to serve with yet")]
+    #[error("no server certificate is available yet")]
     NoIdentity,
     #[error("cannot set up TLS: {0}")]
     Setup(#[from] rustls::Error),
