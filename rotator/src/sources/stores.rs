@@ -89,13 +89,13 @@ impl<'a> PageBuilder<'a> {
         for (key, value) in settings.iter().filter(|(key, _)| *key != "name") {
             if !names.contains(&key.as_str()) {
                 return Err(Failure::new(format!(
-                    "there is no setting {key:?}: use {}",
+                    "unknown setting {key:?}: use {}",
                     names.join(", ")
                 )));
             }
             if !value.is_string() && key != "whole" {
                 return Err(Failure::new(format!(
-                    "the setting {key} is not a text: put it in quotes"
+                    "the setting {key} must be a string; put its value in quotes"
                 )));
             }
         }
@@ -124,8 +124,10 @@ impl<'a> PageBuilder<'a> {
             .map(|(name, value)| name.len() + value.as_slice().len() + FIELD_OVERHEAD_BYTES);
         let mut bytes = fields.sum::<usize>();
         if bytes > MAX_PAGE_BYTES {
-            item =
-                FetchedItem::failed(&item.name, format!("its fields have {bytes} bytes; split it"));
+            item = FetchedItem::failed(
+                &item.name,
+                format!("its fields are too large ({bytes} bytes); split the item"),
+            );
             bytes = 0;
         }
         self.bytes += bytes + item.name.len() + ITEM_OVERHEAD_BYTES;
@@ -166,9 +168,8 @@ async fn run_json<T: DeserializeOwned>(command: &mut Command, input: &[u8]) -> R
     let output = run_command(command, input).await?;
     let program = command.as_std().get_program().display();
     // serde's message may quote a value.
-    serde_json::from_slice(&output).map_err(|_| {
-        Failure::new(format!("{program} does not print the JSON that is expected; upgrade it"))
-    })
+    serde_json::from_slice(&output)
+        .map_err(|_| Failure::new(format!("{program} did not print the expected JSON; upgrade it")))
 }
 
 async fn run_command(command: &mut Command, input: &[u8]) -> Result<Vec<u8>, Failure> {
@@ -189,7 +190,7 @@ async fn run_command(command: &mut Command, input: &[u8]) -> Result<Vec<u8>, Fai
     let (_, read, errors) = tokio::join!(write, read, read_tail(stderr));
     if read.map_err(run_error)? == MAX_INPUT_BYTES {
         return Err(Failure::new(format!(
-            "{program} prints more than {} MiB; choose fewer secrets",
+            "{program} printed more than {} MiB; select fewer secrets",
             MAX_INPUT_BYTES >> 20
         )));
     }

@@ -9,8 +9,8 @@ use super::walk::NamedItem;
 pub(super) const MAX_BATCH_BYTES: usize = 7 << 20;
 
 /// The warning for a change that needed several commands.
-pub const SPLIT_WARNING: &str =
-    "the changes do not fit into one command, so tasks can briefly get new and old values together";
+pub const SPLIT_WARNING: &str = "the changes are too large to apply atomically, so tasks may briefly see a mix of old and new \
+     values";
 
 /// The commands that are still to be sent, each as a range of the items.
 #[derive(Debug)]

@@ -91,7 +91,8 @@ impl<'a> Variables<'a> {
             }
             Some(first) => {
                 return Err(format!(
-                    "{name} has another value in line {}; remove one, or take the last with --literal",
+                    "{name} already has a different value in line {}; remove one, or add \
+                     --literal to use the last value",
                     first.line
                 ));
             }
@@ -109,7 +110,8 @@ impl<'a> Variables<'a> {
             // Omit the name: if the previous line lost its quotes, the name is part of a value.
             (Some(Caveat::Ambiguous(syntax)), EnvDialect::Common) => {
                 return Err(format!(
-                    "the value has {syntax}, which programs read in different ways; put it in single quotes, or take each value as it is written with --literal"
+                    "the value has {syntax}, which .env parsers interpret differently; put it in \
+                     single quotes, or add --literal to import all values as written"
                 ));
             }
             (Some(Caveat::Ambiguous(syntax)), EnvDialect::Literal) => {
@@ -136,7 +138,7 @@ impl<'a> Variables<'a> {
                 ));
             }
             if earlier.caveat.is_some() {
-                caveat = Some("a reference to a doubtful value");
+                caveat = Some("a reference to an ambiguous value");
             }
             value.extend(earlier.value.as_slice());
         }
@@ -267,7 +269,7 @@ mod tests {
         }
         assert_eq!(values("A= # set me\nB=\"1\\n2\"", EnvDialect::Literal), ["1 A=", "2 B=1\n2"]);
         let error = parse(b"A=1\nA=2", EnvDialect::Common).unwrap_err().to_string();
-        assert!(error.starts_with("line 2: A has another value in line 1"), "{error}");
+        assert!(error.starts_with("line 2: A already has a different value in line 1"), "{error}");
         assert_eq!(values("A=1\nA=2", EnvDialect::Literal), ["2 A=2"]);
     }
 

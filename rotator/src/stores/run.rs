@@ -88,13 +88,13 @@ impl StoreRun {
                 run.step(managers, sources, section, purpose).await?;
             }
             for name in only.iter().filter(|name| !run.walk.found.contains(*name)) {
-                run.walk.problems.push(format!("the store has no item {name}"));
+                run.walk.problems.push(format!("the external store has no item {name}"));
             }
             if !run.lost_race {
                 return Ok(run);
             }
         }
-        Err("a running rotator has changed an item at the same time; repeat the command".to_owned())
+        Err("a running rotator changed an item at the same time; retry the command".to_owned())
     }
 
     pub(super) async fn step(
@@ -175,7 +175,8 @@ impl StoreRun {
                 && purpose != RunPurpose::Adopt
             {
                 self.walk.warn_about_store(&format!(
-                    "its secrets came from {from:?}, but a rotator reads {to:?}; correct its file, or if the store has moved there, use --adopt"
+                    "its secrets came from {from:?}, but a rotator reads {to:?}; correct the \
+                     rotator's configuration, or use --adopt if the external store has moved"
                 ));
             }
             let may_skip = purpose == RunPurpose::Sync && other_store.is_none();
@@ -238,14 +239,16 @@ impl StoreRun {
             let was_expected = self.expected.as_ref().is_some_and(|names| names.contains(name));
             if was_expected && !self.walk.found.contains(name) {
                 self.walk.problems.push(format!(
-                    "{} is gone from the store, and its secrets keep their values",
+                    "{} is missing from the external store, so its secrets keep their last values",
                     item_label(name)
                 ));
                 continue;
             }
             for secret in self.planned_removals.get(name).unwrap_or(gone) {
-                let problem =
-                    format!("{secret} is gone from its item or empty, and keeps its value");
+                let problem = format!(
+                    "{secret} is missing or empty in the external store, so it keeps its last \
+                         value"
+                );
                 self.walk.problems.push(problem);
             }
         }

@@ -57,7 +57,9 @@ pub async fn sync_loop(
                 delay
             }
             Ok(()) if !run.walk.is_done && run.walk.idle_pages > 0 => {
-                status.problem = "the store limits its requests, and has given nothing".to_owned();
+                status.problem =
+                    "the external store is rate-limiting requests, and returned no items"
+                        .to_owned();
                 run.walk.wait.max(failure_delay(section.every, run.walk.idle_pages))
             }
             Ok(()) if !run.walk.is_done => {
@@ -101,7 +103,11 @@ fn record_finished_run(status: &mut v1::SectionReport, run: &StoreRun) {
 }
 
 fn log_change(section: &str, changed: &v1::SecretChanged) {
-    tracing::info!(secret = changed.name, version = changed.version, "taken from the store");
+    tracing::info!(
+        secret = changed.name,
+        version = changed.version,
+        "synced from the external store"
+    );
     for warning in &changed.warnings {
         tracing::warn!(section, "{warning}");
     }

@@ -75,7 +75,8 @@ impl StoreWalk {
     pub async fn wait_if_throttled(&self) -> Result<(), source::Error> {
         if self.idle_pages >= MAX_IDLE_PAGES || self.wait > MAX_INTERACTIVE_DELAY {
             let reason = format!(
-                "the store limits its requests, and wants a pause of {} s; try again later",
+                "the external store is rate-limiting requests, and asks to wait {} s; try again \
+                 later",
                 self.wait.as_secs()
             );
             return Err(source::Error::Refused(reason));
@@ -94,7 +95,8 @@ impl StoreWalk {
         let has_moved = next.is_some() && next != self.after;
         if next.is_some() && !has_moved && wait.is_none() {
             return Err(source::Error::Refused(
-                "the source answers with the cursor that it was given, and would never end"
+                "the source returned the same cursor that it was given, so the listing would \
+                 never finish"
                     .to_owned(),
             ));
         }
@@ -142,16 +144,16 @@ impl StoreWalk {
         if let Some(error) = error {
             return Err(sanitize(&error));
         }
-        let fields = fields.ok_or("the source gives neither its fields nor an error")?;
+        let fields = fields.ok_or("the source returned neither fields nor an error")?;
         if fields.values().map(|value| value.as_slice().len()).sum::<usize>() > MAX_ITEM_BYTES {
             return Err(format!(
-                "its fields have more than {} MiB; split it",
+                "its fields are larger than {} MiB; split the item",
                 MAX_ITEM_BYTES >> 20
             ));
         }
         let mut warnings: Vec<_> = warnings.iter().map(|text| sanitize(text)).collect();
         if fields.is_empty() {
-            warnings.push("it has no field".to_owned());
+            warnings.push("it has no fields".to_owned());
         }
 
         let mut secrets = BTreeMap::new();
@@ -159,25 +161,25 @@ impl StoreWalk {
             let secret = section.name_for(&name, &field);
             let size = value.as_slice().len();
             if size == 0 {
-                warnings.push(format!("{} is empty, and was left out", sanitize(&secret)));
+                warnings.push(format!("{} is empty and was skipped", sanitize(&secret)));
                 continue;
             }
-            let secret: SecretName = secret
-                .parse()
-                .map_err(|error| sanitize(&format!("{secret}: {error}; rename it in the store")))?;
+            let secret: SecretName = secret.parse().map_err(|error| {
+                sanitize(&format!("{secret}: {error}; rename it in the external store"))
+            })?;
             if size > MAX_SECRET_BYTES {
                 return Err(format!(
-                    "{secret} has {size} bytes, and a secret at most {MAX_SECRET_BYTES}"
+                    "{secret} is too large: {size} bytes, and the limit is {MAX_SECRET_BYTES}"
                 ));
             }
             if let Some(other) = self.owners.get(&secret) {
                 return Err(format!(
-                    "item {other} gives the name {secret}, too; rename one of them"
+                    "item {other} also maps to the secret {secret}; rename one of them"
                 ));
             }
             if secrets.insert(secret.clone(), value).is_some() {
                 return Err(format!(
-                    "two of its fields give the name {secret}; rename one of them"
+                    "two of its fields map to the secret {secret}; rename one of them"
                 ));
             }
         }
@@ -231,7 +233,7 @@ mod tests {
         let mut walk = StoreWalk::default();
         assert_eq!(take(&mut walk, page).unwrap(), ["shop.a.b.c", "shop.plain"]);
         let expected = [
-            "item a/b gives the name",
+            "item a/b also maps to the secret",
             "two of its fields",
             "invalid",
             "nnn",
@@ -242,7 +244,7 @@ mod tests {
         for (problem, expected) in walk.problems.iter().zip(expected) {
             assert!(problem.contains(expected), "{problem}");
         }
-        assert_eq!(walk.warnings, ["item a/b: shop.a.b.empty is empty, and was left out"]);
+        assert_eq!(walk.warnings, ["item a/b: shop.a.b.empty is empty and was skipped"]);
         assert!(walk.is_done);
     }
 

@@ -97,7 +97,7 @@ impl Batch {
         }
         let ids = [&secret.arn, &secret.name];
         if let Some(error) = self.errors.iter().find(|error| ids.contains(&&error.secret_id)) {
-            let reason = format!("AWS does not give its value: {}", error.error_code);
+            let reason = format!("AWS did not return its value: {}", error.error_code);
             return FetchedItem::failed(name, reason);
         }
         match secret.current_stamp() {

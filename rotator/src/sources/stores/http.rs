@@ -48,7 +48,7 @@ impl HttpClient {
     ) -> Result<Response<Bytes>, Failure> {
         with_timeout(self.exchange(method, path, body)).await.map_err(|error| {
             let hint = if has_unknown_issuer(&error) {
-                "; name the file of its CA with the setting ca"
+                "; point the setting ca at the server's CA certificate"
             } else {
                 ""
             };
@@ -97,12 +97,15 @@ impl HttpClient {
             .ca
             .as_deref()
             .or_else(|| SYSTEM_ROOTS.into_iter().find(|path| Path::new(path).exists()))
-            .ok_or("this machine trusts no CA; name a file with the setting ca")?;
+            .ok_or(
+                "this machine has no CA bundle; point the setting ca at the server's CA \
+                 certificate",
+            )?;
         let text = std::fs::read(path).map_err(|error| format!("cannot read {path}: {error}"))?;
         let text = strip_bom(&text);
         let mut roots = RootCertStore::empty();
         match roots.add_parsable_certificates(CertificateDer::pem_slice_iter(text).flatten()) {
-            (0, _) => Err(format!("{path} has no certificate in PEM").into()),
+            (0, _) => Err(format!("{path} contains no PEM certificate").into()),
             _ => Ok(roots),
         }
     }

@@ -55,7 +55,11 @@ pub(super) async fn fetch(page: &mut PageBuilder<'_>) -> Result<(), Stop> {
         .args(options.iter().filter_map(|(name, value)| Some(format!("--{name}={}", (*value)?))));
     let SecretList { mut items } = run_json(&mut command, b"").await?;
     if items.is_empty() {
-        return Err(Failure::new(format!("Kubernetes has no such Secret in the namespace {namespace}: check namespace, selector and context")).into());
+        return Err(Failure::new(format!(
+            "Kubernetes has no matching Secret in the namespace {namespace}: check namespace, \
+             selector and context"
+        ))
+        .into());
     }
     items.sort_by(|a, b| a.metadata.name.cmp(&b.metadata.name));
     for KubernetesSecret { metadata, data } in items {

@@ -42,7 +42,7 @@ impl<'a> Selection<'a> {
             (None, Some(item)) => (item, Some(PathKind::Item)),
             (None, None) => {
                 return Err(Failure::new(format!(
-                    "the setting path is missing: write for example {example}"
+                    "the setting path is missing; use a path such as {example}"
                 )));
             }
             (Some(_), Some(_)) => {

@@ -33,8 +33,8 @@ pub(super) async fn fetch(page: &mut PageBuilder<'_>) -> Result<(), Stop> {
     let root: Box<RawValue> = run_json(&mut file.decrypt_command(&[]), &file.content)
         .await
         .map_err(|failure| Failure::new(format!("cannot decrypt {path}: {failure}")))?;
-    let items = parse_object(&root)
-        .ok_or_else(|| Failure::new(format!("{path} has no keys at its top")))?;
+    let items =
+        parse_object(&root).ok_or_else(|| Failure::new(format!("{path} has no top-level keys")))?;
 
     if let Some(name) = manifest_name(&items) {
         // Keyhole 0.3 turned a manifest's top-level keys into items, and services use those names.
@@ -96,7 +96,8 @@ impl<'a> SopsFile<'a> {
             None if path.ends_with(".env") => "dotenv",
             _ => {
                 return Err(Failure::new(format!(
-                    "the format of {path} is not known: set format to yaml, json, dotenv, ini or binary"
+                    "the format of {path} is unknown; set format to yaml, json, dotenv, ini or \
+                     binary"
                 )));
             }
         };
@@ -107,7 +108,7 @@ impl<'a> SopsFile<'a> {
             .map_err(|error| Failure::new(format!("cannot read {path}: {error}")))?;
         if content.len() as u64 > MAX_FILE_BYTES {
             return Err(Failure::new(format!(
-                "{path} has more than {} MiB; split it",
+                "{path} is larger than {} MiB; split it",
                 MAX_FILE_BYTES >> 20
             )));
         }
@@ -160,7 +161,8 @@ impl<'a> SopsFile<'a> {
             let mut value = field_value(&json);
             if is_damaged(&json) {
                 let reason = format!(
-                    "{label} has binary data, which SOPS damages at this place; store it as Base64"
+                    "{label} has binary data, which SOPS cannot extract intact from this key; \
+                     store it as Base64"
                 );
                 match self.extract([key, &field], &json).await {
                     Ok(Some(bytes)) => value = bytes,

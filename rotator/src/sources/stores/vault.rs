@@ -184,7 +184,8 @@ impl Login {
             std::env::home_dir().map(|home| home.join(".vault-token")).filter(|path| path.exists());
         let path = admin.map(Path::new).or(token_file.as_deref()).ok_or_else(|| {
             Failure::new(
-                "there is no login: run 'vault login', set VAULT_TOKEN, or name a file with the setting admin",
+                "no Vault credentials found; run 'vault login', set VAULT_TOKEN, or point the \
+                 setting admin at a credentials file",
             )
         })?;
         let file = AdminFile::read(path)?;
@@ -201,7 +202,8 @@ impl Login {
                 field("token").unwrap_or_else(|| Zeroizing::new((*token).to_owned())),
             )),
             _ => Err(Failure::new(format!(
-                "{} has no login: write a token, or the two lines role_id=ID and secret_id=ID",
+                "{} contains no Vault credentials; write a token, or the two lines role_id=ID and \
+                 secret_id=ID",
                 path.display()
             ))),
         }
@@ -213,7 +215,8 @@ impl Login {
             (login, None) => Ok(login),
             (Self::Token(jwt), Some(role)) => Ok(Self::Jwt { role: role.to_owned(), jwt }),
             _ => Err(Failure::new(
-                "the setting role is for a pod's token, and admin has an AppRole: remove role",
+                "the setting role applies only to a pod's token, but the admin file contains an \
+                 AppRole; remove role",
             )),
         }
     }
@@ -236,7 +239,8 @@ impl Vault<'_> {
             Ok(header) if value.is_ascii() => header,
             _ => {
                 return Err(Failure::new(format!(
-                    "the value for {name} has characters that cannot be in it; look for invisible ones"
+                    "the value for {name} is not a valid HTTP header; check it for invisible \
+                     characters"
                 )));
             }
         };
@@ -298,7 +302,7 @@ impl Vault<'_> {
                 Err(Stop::Throttled(seconds.unwrap_or(DEFAULT_WAIT_SECS)))
             }
             status if status.is_server_error() || status.is_redirection() => {
-                Err(response_error("ask Vault", &response).into())
+                Err(response_error("query Vault", &response).into())
             }
             _ => Ok(response),
         }
@@ -315,7 +319,11 @@ impl Vault<'_> {
         // itself up.
         if response.status() == StatusCode::FORBIDDEN && !self.is_token_valid().await? {
             if let Login::Token(_) = self.login {
-                return Err(Failure::new("Vault does not accept the token: it has expired, was revoked, or lacks the policy default; give it a new one").into());
+                return Err(Failure::new(
+                    "Vault does not accept the token: it has expired, was revoked, or does not \
+                     have the 'default' policy; replace the token",
+                )
+                .into());
             }
             self.log_in().await?;
             response = self.call(Method::GET, path, Vec::new()).await?;
@@ -331,7 +339,7 @@ impl Vault<'_> {
             _ => match serde_json::from_slice::<Answer<T>>(response.body()) {
                 Ok(response) => Ok(Some(response.data)),
                 Err(_) => Err(Failure::new(format!(
-                    "the answer for {path} is not one of Vault's; check the address"
+                    "the response for {path} is not a valid Vault response; check the address"
                 ))),
             },
         })
@@ -351,7 +359,8 @@ impl Vault<'_> {
             Ok(Some(mount)) if mount.is_kv() && path.starts_with(&mount.path) => mount,
             _ => {
                 let reason = format!(
-                    "{path} is in no KV engine that the login may use: check the path and the policy"
+                    "{path} is not in a KV engine that this login can access; check the path and \
+                     the policy"
                 );
                 return Err(Failure::new(reason).into());
             }

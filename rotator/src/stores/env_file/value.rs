@@ -84,14 +84,14 @@ impl<'a> UnexpandedValue<'a> {
         Some(match self.quote {
             Some('\'') if text.contains("${") => Misread("${ in single quotes"),
             Some('\'') if text.contains(r"\\") || text.ends_with('\\') => {
-                Misread("a double or last backslash in single quotes")
+                Misread("a double or trailing backslash in single quotes")
             }
             Some('\'') => return None,
             _ if self.pieces().iter().any(|(text, _)| has_special_dollar(text)) => {
-                Ambiguous("a $ before a name, a brace or another $ that is not ${NAME}")
+                Ambiguous("a $ expression other than ${NAME}")
             }
             Some(_) if text.split('\\').skip(1).any(|after| !after.starts_with('n')) => {
-                Ambiguous("a backslash before something else than n")
+                Ambiguous("a backslash escape other than \\n")
             }
             Some(_) => return None,
             None if text.contains('#') => Ambiguous("a # without quotes"),
