@@ -90,9 +90,9 @@ async fn compare_with_source(
     let mut warnings = Vec::new();
     for difference in rules::differences(&info, &listed) {
         if matches!(difference, rules::Difference::Unknown { .. }) {
-            warnings.push(format!("{difference}; it ends when nobody needs it"));
+            warnings.push(format!("{difference}; the rotator revokes it once it is unused"));
         } else {
-            problems.push(format!("{difference}; a running rotator corrects that within minutes"));
+            problems.push(format!("{difference}; a running rotator repairs this within minutes"));
         }
     }
     if !problems.is_empty() {

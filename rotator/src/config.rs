@@ -81,7 +81,9 @@ impl StoreSection {
             .iter()
             .find(|key| table.contains_key(**key))
         {
-            return Err(format!("a store has no setting {key}; remove it"));
+            return Err(format!(
+                "the setting {key} does not apply to an external store; remove it"
+            ));
         }
         let Section { source, schedule, settings, .. } = parse_section(name, table)?;
         let name = name.parse::<SectionName>().map_err(|error| error.to_string())?;
@@ -167,7 +169,7 @@ pub fn read(path: &Path) -> Result<RotatorConfig, ConfigError> {
         let earlier_names = merged.names();
         if let Some(name) = config.names().iter().find(|name| earlier_names.contains(name)) {
             return Err(ConfigError(format!(
-                "{file}: [{name}] is in another file too; remove one of them"
+                "{file}: [{name}] is also defined in another file; remove one of the two sections"
             )));
         }
         merged.secrets.extend(config.secrets);
@@ -185,8 +187,8 @@ pub fn parse(text: &str) -> Result<RotatorConfig, String> {
         let before = error.span().and_then(|span| text.get(..span.start)).unwrap_or_default();
         let line = before.matches('\n').count() + 1;
         format!(
-            ", line {line}: this is not TOML; write NAME = \"VALUE\", with quotes around text, and \
-             [SECRET] or [\"PREFIX*\"] above the settings of a section"
+            ", line {line}: invalid TOML; write settings as NAME = \"VALUE\", below a [SECRET] or \
+             [\"PREFIX*\"] header"
         )
     })?;
 
@@ -194,7 +196,7 @@ pub fn parse(text: &str) -> Result<RotatorConfig, String> {
     let mut stores = Vec::new();
     for (name, value) in table {
         let Value::Table(settings) = value else {
-            return Err(format!(": {name:?} is in no section; write [SECRET] above it"));
+            return Err(format!(": {name:?} is outside any section; write [SECRET] above it"));
         };
         if name.ends_with('*') {
             stores.push(
@@ -217,7 +219,7 @@ fn mark_conflicts(sections: &mut BTreeMap<SecretName, Section>) {
     for (name, section) in sections {
         section.conflict = snapshot.iter().filter(|(other, _)| *other != name).find_map(|(other, theirs)| {
             let role = section.shared_role(theirs)?;
-            Some(format!("[{name}] and [{other}] both have the role {role}: give each section roles of its own"))
+            Some(format!("[{name}] and [{other}] both use the role {role}; give each section its own roles"))
         });
     }
 }
@@ -251,8 +253,10 @@ impl Section {
 fn parse_section(name: &str, mut table: Table) -> Result<Section, String> {
     let source = match table.remove("source") {
         Some(Value::String(source)) => source,
-        Some(_) => return Err("source is not a text; write source = \"postgres\"".to_owned()),
-        None => return Err("source is missing; write for example source = \"postgres\"".to_owned()),
+        Some(_) => return Err("source must be a string, such as source = \"postgres\"".to_owned()),
+        None => {
+            return Err("source is missing; add a line such as source = \"postgres\"".to_owned());
+        }
     };
     source::check_name(&source).map_err(|error| error.to_string())?;
     let schedule = match (take_duration(&mut table, "every")?, table.remove("at")) {
@@ -260,7 +264,9 @@ fn parse_section(name: &str, mut table: Table) -> Result<Section, String> {
             Some(Schedule::new(every, at.as_ref().map(|at| at.as_str().unwrap_or_default()))?)
         }
         (None, Some(_)) => {
-            return Err("at needs every; write for example every = \"30d\"".to_owned());
+            return Err(
+                "the setting 'at' requires 'every'; add a line such as every = \"30d\"".to_owned()
+            );
         }
         (None, None) => None,
     };
@@ -271,13 +277,15 @@ fn parse_section(name: &str, mut table: Table) -> Result<Section, String> {
         Some(Value::Integer(seconds @ 0..)) if seconds.cast_unsigned() <= MAX_WATCH_SECS => {
             seconds.cast_unsigned()
         }
-        Some(_) => return Err(format!("watch is a number of seconds from 0 to {MAX_WATCH_SECS}")),
+        Some(_) => {
+            return Err(format!("watch must be a number of seconds from 0 to {MAX_WATCH_SECS}"));
+        }
     };
     let bridge = table
         .remove("bridge")
         .map(Value::try_into)
         .transpose()
-        .map_err(|_| "bridge is not the name of a network interface")?;
+        .map_err(|_| "bridge must be the name of a network interface")?;
     table.insert("name".to_owned(), Value::String(name.to_owned()));
     let settings = table.into_iter().map(|(key, value)| (key, toml_to_json(value))).collect();
     Ok(Section { source, schedule, end_after, watch, compare, bridge, conflict: None, settings })
@@ -289,7 +297,9 @@ fn take_duration(table: &mut Table, key: &str) -> Result<Option<Duration>, Strin
     };
     match value.as_str().map(humantime::parse_duration) {
         Some(Ok(duration)) if !duration.is_zero() => Ok(Some(duration)),
-        _ => Err(format!("{key} = {value} is not a time; write for example {key} = \"30d\"")),
+        _ => Err(format!(
+            "{key} = {value} is not a valid duration; use a value such as {key} = \"30d\""
+        )),
     }
 }
 
@@ -364,22 +374,24 @@ mod tests {
         for (text, expected) in [
             (
                 "[db]\nevery = \"30d\"",
-                ", [db]: source is missing; write for example source = \"postgres\"",
+                ", [db]: source is missing; add a line such as source = \"postgres\"",
             ),
-            ("[db]\nsource = 7", ", [db]: source is not a text; write source = \"postgres\""),
+            ("[db]\nsource = 7", ", [db]: source must be a string, such as source = \"postgres\""),
             (
                 "[db]\nsource = \"x\"\nevery = \"soon\"",
-                ", [db]: every = \"soon\" is not a time; write for example every = \"30d\"",
+                ", [db]: every = \"soon\" is not a valid duration; use a value such as \
+                 every = \"30d\"",
             ),
             (
                 "[db]\nsource = \"x\"\nend-after = 7",
-                ", [db]: end-after = 7 is not a time; write for example end-after = \"30d\"",
+                ", [db]: end-after = 7 is not a valid duration; use a value such as \
+                 end-after = \"30d\"",
             ),
             (
                 "[db]\nsource = \"x\"\nwatch = 60",
-                ", [db]: watch is a number of seconds from 0 to 20",
+                ", [db]: watch must be a number of seconds from 0 to 20",
             ),
-            ("source = \"x\"", ": \"source\" is in no section; write [SECRET] above it"),
+            ("source = \"x\"", ": \"source\" is outside any section; write [SECRET] above it"),
         ] {
             assert_eq!(parse(text).unwrap_err(), expected, "{text}");
         }

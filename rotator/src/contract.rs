@@ -99,7 +99,7 @@ impl FromStr for Verb {
 pub struct RunNumber(String);
 
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
-#[error("invalid number of a run: only 1 to 64 characters of [a-zA-Z0-9-] are allowed")]
+#[error("invalid run number: only 1 to 64 characters of [a-zA-Z0-9-] are allowed")]
 pub struct RunNumberError;
 
 impl RunNumber {

@@ -24,11 +24,11 @@ impl Schedule {
         let at = at
             .map(|at| NaiveTime::parse_from_str(at, "%H:%M"))
             .transpose()
-            .map_err(|_| r#"at is not a time of day; write for example "03:00""#)?;
+            .map_err(|_| r#"'at' must be a time of day, such as "03:00""#)?;
         let is_whole_days = every.as_nanos().is_multiple_of(DAY.as_nanos());
         if every.is_zero() || (at.is_some() && !is_whole_days) {
             return Err(
-                r#"every must not be 0, and with at, it must be whole days, such as "30d""#,
+                r#"'every' must not be 0, and must be whole days, such as "30d", if 'at' is set"#,
             );
         }
         Ok(Self { every, at })

@@ -82,7 +82,7 @@ impl SourcePaths {
 #[derive(Debug, thiserror::Error)]
 #[non_exhaustive]
 pub enum Error {
-    #[error("invalid name of a source {0:?}: use the name of a program, such as postgres")]
+    #[error("invalid source name {0:?}: use the name of a program, such as postgres")]
     Name(String),
     #[error("cannot start the source {name}: {error}")]
     Start { name: String, error: io::Error },
@@ -91,7 +91,7 @@ pub enum Error {
     /// The source reported an error.
     #[error("{0}")]
     Refused(String),
-    #[error("the source {name} gave no valid answer to {verb}: {reason}")]
+    #[error("the source {name} returned an invalid response to {verb}: {reason}")]
     Answer { name: String, verb: Verb, reason: String },
 }
 
@@ -122,7 +122,7 @@ async fn call_with_timeout<A: SourceRequest>(
     let invalid_answer =
         |reason: String| Error::Answer { name: name.to_owned(), verb: A::VERB, reason };
     let input = serde_json::to_vec(request)
-        .map_err(|_| invalid_answer("the question cannot be written as JSON".to_owned()))?;
+        .map_err(|_| invalid_answer("cannot encode the request as JSON".to_owned()))?;
     let output = tokio::time::timeout(limit, run(command_line, A::VERB, &input))
         .await
         .map_err(|_| Error::TimedOut { name: name.to_owned(), verb: A::VERB, limit })?
@@ -329,9 +329,9 @@ mod tests {
         let error = call(&paths, "postgres", &test_request()).await.unwrap_err().to_string();
         assert!(error.contains("the source postgres failed (exit status: 1)"), "{error}");
         let error = call(&paths, "redis", &test_request()).await.unwrap_err().to_string();
-        assert!(error.contains("the source redis gave no valid answer to test"), "{error}");
+        assert!(error.contains("the source redis returned an invalid response to test"), "{error}");
         let error = call(&paths, "../x", &test_request()).await.unwrap_err().to_string();
-        assert!(error.contains("invalid name"), "{error}");
+        assert!(error.contains("invalid source name"), "{error}");
     }
 
     #[tokio::test]

@@ -75,12 +75,13 @@ async fn dispatch(
     input
         .read_to_end(&mut request)
         .await
-        .map_err(|error| Failure::new(format!("cannot read the question: {error}")))?;
+        .map_err(|error| Failure::new(format!("cannot read the request: {error}")))?;
 
     if stores::NAMES.contains(&name) {
         if verb != Verb::Fetch {
             return Err(Failure::new(format!(
-                "{name} is a store, and gives many secrets: name its section with a prefix and a star, as in [\"shop.*\"]"
+                "{name} is an external store, so its section name must be a prefix followed by *, \
+                 such as [\"shop.*\"]"
             )));
         }
         return to_json(&stores::fetch(name, &parse_request(&request)?).await?);
@@ -90,8 +91,8 @@ async fn dispatch(
         "mysql" => dispatch_verb::<Mysql>(verb, &request).await,
         "redis" => dispatch_verb::<Redis>(verb, &request).await,
         _ => Err(Failure::new(format!(
-            "there is no source {name}: use postgres, mysql, redis, vault, aws, kubernetes or sops, or put a \
-             program of this name into /etc/keyhole/sources"
+            "unknown source {name}: use postgres, mysql, redis, vault, aws, kubernetes or sops, \
+             or install a program with that name in /etc/keyhole/sources"
         ))),
     }
 }
@@ -105,7 +106,8 @@ async fn dispatch_verb<S: Server>(verb: Verb, request: &[u8]) -> Result<Vec<u8>,
         Verb::List => to_json(&verbs::list::<S>(parse_request(request)?).await?),
         Verb::Adopt => to_json(&verbs::adopt::<S>(parse_request(request)?).await?),
         Verb::Fetch => Err(Failure::new(
-            "a database is no store: give its section the name of one secret, without a star",
+            "a database source rotates a single secret; name its section after that secret, \
+             without a *",
         )),
     }
 }
@@ -115,12 +117,10 @@ fn parse_request<A: DeserializeOwned>(request: &[u8]) -> Result<A, Failure> {
     serde_json::from_slice(request).map_err(|error| {
         let line = error.line();
         let column = error.column();
-        Failure::new(format!(
-            "the question is not what the contract says, line {line}, column {column}"
-        ))
+        Failure::new(format!("invalid request at line {line}, column {column}"))
     })
 }
 
 fn to_json(answer: &impl Serialize) -> Result<Vec<u8>, Failure> {
-    serde_json::to_vec(answer).map_err(|_| Failure::new("the answer cannot be written as JSON"))
+    serde_json::to_vec(answer).map_err(|_| Failure::new("cannot encode the response as JSON"))
 }

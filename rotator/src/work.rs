@@ -55,7 +55,7 @@ pub async fn run<M: Managers, S: Sources>(
                 if last_error.as_ref() != Some(&message) {
                     tracing::warn!(
                         why = message,
-                        "cannot ask the managers; trying again every second"
+                        "cannot get the rotations from the managers; retrying every second"
                     );
                     last_error = Some(message);
                 }

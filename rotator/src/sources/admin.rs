@@ -28,7 +28,7 @@ impl AdminFile {
             .and_then(|file| file.take(MAX_FILE_BYTES + 1).read_to_end(&mut bytes))
             .map_err(|error| read_error(&error))?;
         if length as u64 > MAX_FILE_BYTES {
-            return Err(read_error(&format!("it has more than {MAX_FILE_BYTES} bytes")));
+            return Err(read_error(&format!("it is larger than {MAX_FILE_BYTES} bytes")));
         }
         let text =
             std::str::from_utf8(&bytes).ok().filter(|text| !text.contains('\0')).ok_or_else(

@@ -189,7 +189,7 @@ pub(super) struct MemoryFile(File);
 impl MemoryFile {
     pub(super) fn new(content: &[u8]) -> Result<Self, Failure> {
         Self::create(content)
-            .map_err(|error| Failure::new(format!("cannot make a file in memory: {error}")))
+            .map_err(|error| Failure::new(format!("cannot create an in-memory file: {error}")))
     }
 
     fn create(content: &[u8]) -> io::Result<Self> {

@@ -35,7 +35,7 @@ impl Password {
         loop {
             let mut bytes = Zeroizing::new([0; 24]);
             getrandom::fill(&mut *bytes).map_err(|error| {
-                Failure::new(format!("the kernel gave no random bytes: {error}"))
+                Failure::new(format!("cannot get random bytes from the kernel: {error}"))
             })?;
             let text = Zeroizing::new(URL_SAFE_NO_PAD.encode(*bytes));
             if classes.iter().all(|class| text.bytes().filter(class).count() >= 2)
@@ -54,8 +54,9 @@ impl Password {
     /// server's log.
     pub(super) fn scram(&self) -> Result<String, Failure> {
         let mut salt = [0; 16];
-        getrandom::fill(&mut salt)
-            .map_err(|error| Failure::new(format!("the kernel gave no random bytes: {error}")))?;
+        getrandom::fill(&mut salt).map_err(|error| {
+            Failure::new(format!("cannot get random bytes from the kernel: {error}"))
+        })?;
         Ok(self.scram_with_salt(&salt))
     }
 
@@ -81,7 +82,7 @@ impl Password {
     /// our passwords have exactly a seed's length.
     pub(super) fn ed25519(&self) -> Result<String, Failure> {
         let pair = Ed25519KeyPair::from_seed_unchecked(self.0.as_bytes())
-            .map_err(|_| Failure::new("cannot make a key from the password"))?;
+            .map_err(|_| Failure::new("cannot derive a key from the password"))?;
         Ok(STANDARD_NO_PAD.encode(pair.public_key()))
     }
 
@@ -93,7 +94,7 @@ impl Password {
 
 fn hmac_sha256(key: &[u8; 32], text: &[u8]) -> [u8; 32] {
     #[expect(clippy::expect_used, reason = "HMAC takes keys of any length")]
-    let mut mac = Hmac::<Sha256>::new_from_slice(key).expect("a key of 32 bytes");
+    let mut mac = Hmac::<Sha256>::new_from_slice(key).expect("HMAC accepts any key length");
     mac.update(text);
     mac.finalize().into_bytes().into()
 }

@@ -108,7 +108,7 @@ async fn start(
     let cipher = client.query("SHOW SESSION STATUS LIKE 'Ssl_cipher';").await?.concat();
     if settings.has_tls() && cipher.trim_end() == "Ssl_cipher" {
         return Err(Failure::new(format!(
-            "MySQL at {address} has no TLS, but sslmode asks for it"
+            "MySQL at {address} does not offer TLS, but sslmode requires it"
         )));
     }
     Ok(client)
@@ -186,7 +186,8 @@ fn admin_cnf(settings: &Settings, address: &Address) -> Result<Zeroizing<String>
     {
         let path = settings.admin.display();
         return Err(Failure::new(format!(
-            "{path} does not begin with a group: write [client], and below it user= and password="
+            "{path} must begin with an option group: write [client], followed by user= and \
+             password= lines"
         )));
     }
     let mut text =
@@ -288,8 +289,8 @@ impl Mysql {
             }
             None => {
                 return Err(Failure::new(format!(
-                    "MariaDB needs the password of {name} itself, and its general log would keep it: turn general_log \
-                     or strict_password_validation off"
+                    "MariaDB needs the password of {name} in plain text, and its general log \
+                     would record it; turn general_log or strict_password_validation off"
                 )));
             }
         }))
@@ -329,7 +330,8 @@ impl Server for Mysql {
     fn prepare(settings: &mut Settings) -> Result<(), Failure> {
         if settings.sslmode == Some(SslMode::VerifyCa) {
             return Err(Failure::new(
-                "wrong sslmode in rotator.toml: MariaDB's client cannot check the CA alone; write verify-full or require",
+                "invalid sslmode in rotator.toml: MariaDB's client does not support verify-ca; \
+                 use verify-full or require",
             ));
         }
         settings.refuse_query_in_file()
@@ -345,7 +347,8 @@ impl Server for Mysql {
         // Without this privilege, the session list would be empty.
         if !has_privilege(&grants, "PROCESS", " ON *.* ") {
             return Err(Failure::new(
-                "the administrator may not see who is logged in: GRANT PROCESS ON *.* to this user",
+                "the rotator's database user is not allowed to list sessions; GRANT PROCESS ON \
+                 *.* to this user",
             ));
         }
         let can_read_statistics = has_privilege(&grants, "SELECT", " ON *.* ")

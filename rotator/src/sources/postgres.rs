@@ -112,7 +112,7 @@ fn admin_lines(
     let mut lines = file.lines().skip_while(|line| admin::parse_group(line).is_none());
     if lines.next().is_none() {
         return Err(Failure::new(format!(
-            "{path} has no service: write [admin], and below it user= and password="
+            "{path} has no service section: write [admin], followed by user= and password= lines"
         )));
     }
     let mut text = Zeroizing::new(String::new());
@@ -123,7 +123,8 @@ fn admin_lines(
         if !line.contains('=') || !key.bytes().all(|byte| byte.is_ascii_lowercase() || byte == b'_')
         {
             return Err(Failure::new(format!(
-                "{path} has a line that is not KEY=VALUE with a key of libpq, such as user=keyhole"
+                "{path} has an invalid line; use KEY=VALUE with a libpq parameter, such as \
+                 user=keyhole"
             )));
         }
         if settings.is_only_host(address)
@@ -171,7 +172,8 @@ fn parse_session(row: &str) -> Result<Session, Failure> {
     let [pid, since, from, program] = columns(row);
     if since.is_empty() {
         return Err(Failure::new(
-            "the administrator may not see who is logged in: GRANT pg_read_all_stats to this role",
+            "the rotator's database role is not allowed to list sessions; GRANT pg_read_all_stats \
+             to this role",
         ));
     }
     Ok(Session {

@@ -160,7 +160,10 @@ fn read_admin_login(settings: &Settings) -> Result<AdminLogin, Failure> {
         |line: &str| line.split_once("://").is_some_and(|(scheme, _)| !scheme.contains('='));
     let mut admin = match file.lines().map(unquoted).collect::<Vec<_>>()[..] {
         [url] if is_url(url) => parse_admin_url(url).ok_or_else(|| {
-            invalid("is not a URL such as rediss://USER:PASSWORD@HOST:6379, without a query; TLS has settings in rotator.toml")
+            invalid(
+                "has an invalid URL; use rediss://USER:PASSWORD@HOST:6379 without a query, and \
+                 configure TLS in rotator.toml",
+            )
         })?,
         _ => parse_admin_pairs(&file).map_err(invalid)?,
     };
@@ -292,11 +295,11 @@ impl Server for Redis {
     fn prepare(settings: &mut Settings) -> Result<(), Failure> {
         settings.refuse_old_role()?;
         let invalid =
-            |reason: &str| Err(Failure::new(format!("wrong sslmode in rotator.toml: {reason}")));
+            |reason: &str| Err(Failure::new(format!("invalid sslmode in rotator.toml: {reason}")));
         match (read_admin_login(settings)?.has_tls, settings.sslmode) {
             (true, None) => settings.sslmode = Some(SslMode::VerifyCa),
             (true, Some(SslMode::Disable)) => {
-                return invalid("the administrator's URL asks for TLS");
+                return invalid("the administrator's URL requires TLS");
             }
             (_, Some(SslMode::VerifyFull)) => {
                 return invalid(
@@ -306,7 +309,7 @@ impl Server for Redis {
             _ => {}
         }
         if settings.has_tls() && settings.servers().any(Address::is_socket) {
-            return invalid("a socket has no TLS");
+            return invalid("a Unix socket does not support TLS");
         }
         Ok(())
     }

@@ -28,7 +28,7 @@ pub(super) fn require_owned(
     }
     let reason = match &role.secret {
         Some(other) => format!("belongs to the secret {other}"),
-        None => "can log in, and this rotator has not given it its password".to_owned(),
+        None => "can log in with a password that this rotator did not set".to_owned(),
     };
     Err(Failure::new(format!(
         "the role {} {reason}: choose another role, or take it over with 'keyhole rotator check --adopt {}'",
@@ -96,8 +96,8 @@ pub(super) fn choose<'a>(
         return Err(Failure::new(format!("{NONE_FREE}: {role_names} are in use")));
     }
     Err(Failure::new(format!(
-        "{NONE_FREE}: {role_names} can log in with passwords that Keyhole does not know; end the login of one that \
-         nobody uses"
+        "{NONE_FREE}: {role_names} can log in with passwords that Keyhole does not know; disable \
+         the login of a role that is unused"
     )))
 }
 

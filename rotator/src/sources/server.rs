@@ -55,7 +55,8 @@ impl OldLogin {
             Self::Administrator => "give it a password that only administrators know, and remove old-role from its section".to_owned(),
         };
         format!(
-            "the old role {role} can log in, and no rotation changes its password: when no program uses it, {advice}"
+            "the old role {role} can log in, and its password is never rotated; once no \
+             application uses the role, {advice}"
         )
     }
 }
@@ -255,7 +256,8 @@ impl<S: Server> Servers<S> {
         let primary = self.connected.iter_mut().find(|server| !server.info.is_replica);
         primary.map(|primary| vec![primary]).ok_or_else(|| {
             Failure::new(format!(
-                "only replicas answer{failures}: name each server that can be the primary in hosts"
+                "only replicas are reachable{failures}; add every server that can become the \
+                 primary to the setting hosts"
             ))
         })
     }

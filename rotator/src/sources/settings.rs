@@ -73,7 +73,8 @@ impl TryFrom<String> for Address {
         let text = text.trim();
         let invalid = || {
             format!(
-                "wrong host {text:?}: write a name, NAME:PORT or a socket's path, with letters, digits and _-.:/"
+                "invalid host {text:?}: use HOST, HOST:PORT or a socket path, with only letters, \
+                 digits and _-.:/"
             )
         };
         let (host, port) = match text.strip_prefix('[').and_then(|rest| rest.split_once(']')) {
@@ -164,7 +165,7 @@ fn check_characters(key: &str, text: &str, extra: &str) -> Result<(), Failure> {
         return Ok(());
     }
     Err(Failure::new(format!(
-        "wrong {key} {text:?} in rotator.toml: only letters, digits and {extra} are allowed"
+        "invalid {key} {text:?} in rotator.toml: only letters, digits and {extra} are allowed"
     )))
 }
 
@@ -176,7 +177,7 @@ impl Settings {
     /// Parses and validates the settings. Valid strings need no quoting in SQL or option files.
     pub(super) fn read(settings: contract::Settings) -> Result<Self, Failure> {
         let invalid = |reason: &dyn fmt::Display| {
-            Failure::new(format!("wrong settings in rotator.toml: {reason}"))
+            Failure::new(format!("invalid settings in rotator.toml: {reason}"))
         };
         let mut settings: Self =
             serde_json::from_value(settings.into()).map_err(|error| invalid(&error))?;
@@ -186,7 +187,7 @@ impl Settings {
                 settings.hosts = parse_addresses(&hosts).map_err(|reason| invalid(&reason))?;
             }
             None if !settings.hosts.is_empty() => {}
-            _ => return Err(invalid(&"write either host or hosts")),
+            _ => return Err(invalid(&"set either host or hosts")),
         }
         settings.own_hosts = match &settings.rotator_host {
             Some(hosts) => parse_addresses(hosts).map_err(|reason| invalid(&reason))?,
@@ -204,16 +205,16 @@ impl Settings {
         settings.check_strings()?;
         if settings.roles.len() < 2 || has_duplicates(&settings.roles) {
             return Err(Failure::new(
-                "wrong roles in rotator.toml: two different users must take turns, for example roles = \
-                 [\"shop_a\", \"shop_b\"]",
+                "invalid roles in rotator.toml: rotation alternates between two different users, \
+                 such as roles = [\"shop_a\", \"shop_b\"]",
             ));
         }
         if has_duplicates(&Vec::from_iter(settings.servers())) {
-            return Err(invalid(&"a server is named twice"));
+            return Err(invalid(&"a server is listed twice"));
         }
         if !settings.has_tls() && settings.tls_files().next().is_some() {
             return Err(invalid(
-                &"the files for TLS need an sslmode, such as sslmode = \"verify-full\"",
+                &"TLS certificates and keys need an sslmode, such as sslmode = \"verify-full\"",
             ));
         }
         Ok(settings)
@@ -276,7 +277,7 @@ impl Settings {
     pub(super) fn refuse_query_in_file(&self) -> Result<(), Failure> {
         if self.query.is_some() && self.format == Format::File {
             return Err(Failure::new(
-                "wrong settings in rotator.toml: query needs format = \"url\"",
+                "invalid settings in rotator.toml: query needs format = \"url\"",
             ));
         }
         Ok(())
@@ -285,7 +286,8 @@ impl Settings {
     pub(super) fn refuse_old_role(&self) -> Result<(), Failure> {
         if self.old_role.is_some() {
             return Err(Failure::new(
-                "wrong settings in rotator.toml: old-role needs source = \"postgres\" or \"mysql\"",
+                "invalid settings in rotator.toml: old-role needs source = \"postgres\" or \
+                 \"mysql\"",
             ));
         }
         Ok(())
@@ -298,7 +300,10 @@ impl Settings {
         if self.roles.iter().any(|known| known == role) {
             return Ok(());
         }
-        Err(Failure::new(format!("{role} is none of the roles of [{}] in rotator.toml", self.name)))
+        Err(Failure::new(format!(
+            "{role} is not one of the roles of [{}] in rotator.toml",
+            self.name
+        )))
     }
 }
 
@@ -322,12 +327,12 @@ mod tests {
             ("port", json!("x"), "invalid type: string"),
             ("roles", json!(["a"]), "two different users"),
             ("roles", json!(["a", "a"]), "two different users"),
-            ("roles", json!(["a", "b'"]), r#"wrong role "b'""#),
-            ("host", json!("a\nb"), r#"wrong host "a\nb""#),
-            ("dbname", json!(""), "wrong dbname"),
+            ("roles", json!(["a", "b'"]), r#"invalid role "b'""#),
+            ("host", json!("a\nb"), r#"invalid host "a\nb""#),
+            ("dbname", json!(""), "invalid dbname"),
             ("hosts", json!(["a"]), "either host or hosts"),
-            ("host", json!("a:port"), "wrong host"),
-            ("replicas", json!(["h"]), "named twice"),
+            ("host", json!("a:port"), "invalid host"),
+            ("replicas", json!(["h"]), "listed twice"),
             ("sslmode", json!("prefer"), "unknown variant `prefer`"),
             ("sslrootcert", json!("/ca.pem"), "need an sslmode"),
         ] {
@@ -342,6 +347,6 @@ mod tests {
         let settings = read("port", json!(1)).unwrap();
         settings.check_role("a").unwrap();
         let error = settings.check_role("root").unwrap_err().to_string();
-        assert_eq!(error, "root is none of the roles of [db] in rotator.toml");
+        assert_eq!(error, "root is not one of the roles of [db] in rotator.toml");
     }
 }

@@ -83,13 +83,15 @@ impl Setup {
     ) -> Result<Self, Failure> {
         if !is_plain(like, b"_-.") {
             return Err(Failure::new(format!(
-                "wrong --like {like:?}: only letters, digits and _-. are allowed; create the roles and the section by hand"
+                "invalid --like {like:?}: only letters, digits and _-. are allowed; create the \
+                 roles and the section by hand"
             )));
         }
         let rotator = format!("{like}_rotator");
         if rotator.len() > dialect.max_name_bytes() {
             return Err(Failure::new(format!(
-                "the name {rotator} is too long for the server: write the section by hand"
+                "the role name {rotator} is too long for the server; create the roles and the \
+                 section by hand"
             )));
         }
         let settings = Settings::read(settings)?;

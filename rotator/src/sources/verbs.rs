@@ -192,7 +192,7 @@ pub(super) async fn used<S: Server>(request: UsedRequest) -> Result<UsedBy, Fail
     let Servers { mut connected, failed } = Servers::<S>::connect(&settings).await?;
     if let Some(failed) = failed.iter().find(|failed| failed.reachability != Reachability::Down) {
         return Err(Failure::new(format!(
-            "nobody knows who logs in at one server: {}",
+            "cannot watch the logins on one of the servers: {}",
             failed.failure
         )));
     }
@@ -313,8 +313,8 @@ async fn wait_for_replicas<S: Server>(
 fn pooler_warning<S>(servers: &Servers<S>) -> Option<String> {
     let address = &servers.connected.iter().find(|server| server.info.may_have_pooler)?.address;
     Some(format!(
-        "if {address} is a pooler such as PgBouncer, --now cannot close its clients, and they get answers again at \
-         their role's next turn: after a leak, restart the pooler"
+        "if {address} is a pooler such as PgBouncer, --now cannot disconnect its clients, which \
+         regain access when a later rotation reuses their role; after a leak, restart the pooler"
     ))
 }
 
@@ -335,7 +335,7 @@ async fn close_all(server: &mut impl Server, role: &str) -> Result<u64, Failure>
     while last_seen.elapsed() < QUIET_DELAY {
         if started.elapsed() > CLOSE_TIMEOUT {
             return Err(Failure::new(format!(
-                "{role} cannot log in any more, but its sessions do not end"
+                "{role} can no longer log in, but its open sessions could not be closed"
             )));
         }
         let open = server.sessions(role).await?;
@@ -375,14 +375,19 @@ pub(super) async fn list<S: Server>(request: ListRequest) -> Result<CredentialLi
         servers.failed.is_empty() && servers.connected.iter().all(|server| server.info.is_replica);
     match servers.unlisted_replicas() {
         Some(addresses) if S::USERS_REPLICATE => listed.warnings.push(format!(
-            "a replica is connected from {addresses}: name each one in replicas, or its logins go unseen and --now \
-             leaves its sessions open"
+            "a replica is connected from {addresses}; add it to the setting replicas, or the \
+             rotator misses its logins and --now leaves its sessions open"
         )),
         Some(addresses) => listed.problems.push(format!(
-            "a replica is connected from {addresses}, and has users of its own: name each one in replicas"
+            "a replica is connected from {addresses}, and has its own users; add it to the \
+             setting replicas"
         )),
         None if has_only_replicas => {
-            listed.problems.push("all servers are replicas, and their primary has users of its own: name it in hosts".to_owned());
+            listed.problems.push(
+                "all servers are replicas, and their primary has its own users; add the primary \
+                 to the setting hosts"
+                    .to_owned(),
+            );
         }
         None => {}
     }

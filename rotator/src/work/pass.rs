@@ -383,7 +383,7 @@ impl<M: Managers, S: Sources> SecretWorker<M, S> {
             Difference::Unknown { id } => self.revoke_unknown(id).await,
         };
         if revoked.is_ok() {
-            tracing::warn!(secret = %self.name, "{text}; that is corrected");
+            tracing::warn!(secret = %self.name, "repaired: {text}");
         }
         self.record_revocation(revoked, format!("{text}, and stays valid"))
     }
@@ -439,9 +439,9 @@ impl<M: Managers, S: Sources> SecretWorker<M, S> {
         self.no_free_role = matches!(error, StepError::Source(error) if error.is_none_free());
         let problem = if self.no_free_role && active_count > 1 {
             self.capacity = Some(active_count);
-            format!("{error}; the next one is made when an old one has ended")
+            format!("{error}; the rotation continues once an old credential is revoked")
         } else {
-            format!("no new credential: {error}")
+            format!("cannot create a credential: {error}")
         };
         self.problems.push(problem.clone());
         self.create_problem = Some(problem);
@@ -497,7 +497,7 @@ impl<M: Managers, S: Sources> SecretWorker<M, S> {
         let version = self.managers.deliver(&self.name, &run, &created).await?;
         self.proof = proof;
         self.proof.version = version;
-        tracing::info!(secret = %self.name, version, credential = created.id, "made, tested and delivered a credential");
+        tracing::info!(secret = %self.name, version, credential = created.id, "created, tested and delivered a credential");
 
         let is_compared = self.sources.compare_interval(&self.section).is_some();
         self.delivered = is_compared

@@ -129,7 +129,7 @@ async fn check_contract(kind: Kind) {
     let error = source.test("b", repeated.value.as_slice()).await.unwrap_err().to_string();
     assert_eq!(error, "the value logs in as a, not as b");
     let error = source.end(4, "keyhole", false).await.unwrap_err().to_string();
-    assert!(error.contains("keyhole is none of the roles"), "{error}");
+    assert!(error.contains("keyhole is not one of the roles"), "{error}");
 
     // The server refuses the administrator.
     let refused = Source { kind, settings: server.settings_with("wrong-hunter2") };

@@ -206,7 +206,7 @@ impl<M: Managers, S: Sources> SecretWorker<M, S> {
             warnings.push(warning);
         }
         self.step(Step::Ended(EndedStep { version, evidence: text, warnings })).await?;
-        tracing::info!(secret = %self.name, version, credential = id, "ended a credential");
+        tracing::info!(secret = %self.name, version, credential = id, "revoked a credential");
         Ok(())
     }
 
