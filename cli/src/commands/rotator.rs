@@ -40,27 +40,27 @@ use cluster::{REPORT_INTERVAL, RotatorClient};
 /// The commands below `keyhole rotator`.
 #[derive(Debug, Subcommand)]
 pub(crate) enum RotatorCommand {
-    /// Set up the rotation of a database's password, and print its SQL
+    /// Set up password rotation for a database, and print the SQL to run
     #[command(after_help = "Examples:\n  \
         keyhole rotator add db --source postgres --host db.example --like shop > roles.sql\n  \
         keyhole rotator add db --source postgres --host pg-1,pg-2 --like shop --sslmode require")]
     Add(add::RotatorAddArgs),
-    /// Change credentials at their source and follow stores, until stopped
+    /// Run the rotator, which rotates credentials and syncs external stores
     #[command(after_help = "Examples:\n  \
         keyhole rotator run\n  \
         keyhole run --service rotator -- keyhole rotator run")]
     Run(RotatorRunArgs),
-    /// Try the sources without changing a secret in use
+    /// Test the rotator's configuration without changing a secret in use
     #[command(
         after_help = "Examples:\n  keyhole rotator check\n  keyhole rotator check db\n  keyhole rotator check --adopt db"
     )]
     Check(RotatorCheckArgs),
-    /// List rotated secrets and stores, with next time and problems
+    /// List rotated secrets and external stores, with schedules and problems
     #[command(
         after_help = keyhole_terminal::help::list("Examples:\n  keyhole rotator ls\n  keyhole rotator ls --format '{{.Name}} {{.Problem}}'", &list::COLUMNS)
     )]
     Ls(RotatorLsArgs),
-    /// A source that comes with Keyhole; started by the rotator only
+    /// Run a built-in source; only the rotator uses this command
     #[command(hide = true)]
     Source(RotatorSourceArgs),
 }
@@ -68,7 +68,7 @@ pub(crate) enum RotatorCommand {
 /// Where the rotator finds its settings and its certificate.
 #[derive(Debug, Clone, Args)]
 pub(crate) struct RotatorFiles {
-    /// File that says how each secret is made
+    /// Configuration file of the rotator
     #[arg(long, value_name = "FILE", default_value = CONFIG_FILE)]
     file: PathBuf,
     /// Credentials file of the rotator [default: /etc/keyhole/rotator.operator, if it exists]
@@ -91,13 +91,13 @@ pub(crate) struct RotatorRunArgs {
 /// Arguments of `keyhole rotator check`.
 #[derive(Debug, Args)]
 pub(crate) struct RotatorCheckArgs {
-    /// Secrets or sections to try [default: all of the file]
+    /// Secrets or sections to test [default: all]
     #[arg(value_name = "SECRET")]
     secrets: Vec<String>,
-    /// Take over foreign roles and secrets; this replaces the secrets' values
+    /// Take over existing roles and secrets; this replaces the secrets' values
     #[arg(long, requires = "secrets")]
     adopt: bool,
-    /// Only this item of a store
+    /// Check or adopt only this item of an external store
     #[arg(long, value_name = "NAME", requires = "secrets")]
     item: Vec<String>,
     #[command(flatten)]
@@ -211,7 +211,8 @@ impl RotatorCheckArgs {
         if config.names().is_empty() {
             let file = self.files.file.display();
             return Err(Failure::new(format!(
-                "{file} has no section, so nothing was checked: see 'keyhole help rotator add'"
+                "{file} has no sections, so nothing was checked; to add one, see 'keyhole help \
+                 rotator add'"
             )));
         }
         Ok(config)

@@ -34,49 +34,49 @@ enum Source {
 /// Arguments of `keyhole rotator add`.
 #[derive(Debug, Args)]
 pub(crate) struct RotatorAddArgs {
-    /// Name of the secret that the programs get
+    /// Name of the secret that applications will read
     secret: SecretName,
-    /// Kind of server; mysql is also for MariaDB
+    /// Type of database; use mysql for MariaDB
     #[arg(long, value_enum)]
     source: Source,
-    /// Where programs reach the server; several with commas
+    /// Database addresses for applications, separated by commas
     #[arg(long = "host", value_name = "HOST[:PORT]")]
     server: String,
-    /// Where the rotator reaches the server [default: as --host]
+    /// Database addresses for the rotator [default: same as --host]
     #[arg(long, value_name = "HOST[:PORT]")]
     rotator_host: Option<String>,
     /// Address of the manager: unix:///PATH or tcp://HOST:PORT
     // With its id, this takes the place of the global option, whose long name is needed above.
     #[arg(id = "host", short = 'H', hide_env = true, env = "KEYHOLE_HOST", value_name = "URL")]
     _manager: Option<ManagerAddress>,
-    /// The role that the programs use today
+    /// Existing database role whose privileges the new roles get
     #[arg(long, value_name = "ROLE")]
     like: String,
-    /// Name of the database [default: that of the role]
+    /// Name of the database [default: same as --like]
     #[arg(long, value_name = "NAME")]
     dbname: Option<String>,
-    /// Time between two rotations
+    /// Time between rotations
     #[arg(long, value_name = "TIME", default_value = "30d", value_parser = humantime::parse_duration)]
     every: Duration,
     /// Local time of day for rotations
     #[arg(long, value_name = "HH:MM")]
     at: Option<String>,
-    /// Give the programs a JSON object, for fields and templates
+    /// Store the credential as JSON, for fields and templates
     #[arg(long, conflicts_with = "url")]
     json: bool,
-    /// Give the programs a URL in place of a service file
+    /// Store the credential as a URL instead of a service file
     #[arg(long)]
     url: bool,
     /// Require TLS: require, verify-ca or verify-full
     #[arg(long, value_name = "MODE")]
     sslmode: Option<String>,
-    /// Path of the server's CA on all machines
+    /// Path of the server's CA certificate on every machine
     #[arg(long, value_name = "FILE")]
     sslrootcert: Option<String>,
-    /// Leave the login of the old role as it is
+    /// Do not disable the login of the existing role
     #[arg(long)]
     keep_login: bool,
-    /// Replace the value of a secret that exists
+    /// Take over an existing secret, and replace its value
     #[arg(long)]
     adopt: bool,
     #[command(flatten)]
@@ -111,20 +111,25 @@ impl RotatorAddArgs {
 
         console.print(&setup.sql().map_err(Failure::new)?)?;
         if self.keeps_login() {
-            console.note(&format!("The role {} keeps its password, also after 'rotate --now'. 'keyhole status' names it until you end it.", self.like));
+            console.note(&format!(
+                "The role {} keeps its password, even after 'rotate --now'. 'keyhole status' \
+                 reports the role until you disable its login.",
+                self.like
+            ));
         }
         console.note(&format!(
-            "The rotator has its login {admin}, and [{}] is in {}. Let an administrator run this SQL. Then type:",
+            "Configured [{}] in {}. The rotator's login is in the secret {admin}.",
             self.secret,
             self.files.file.display()
         ));
+        console.note("Have a database administrator run this SQL. Then run:");
         // A recreated database fails the check until the rotator has given it a password.
         let check = if is_rotated {
             ""
         } else {
             "keyhole rotator check && systemctl enable keyhole-rotator && "
         };
-        console.note(&format!("{check}systemctl restart keyhole-rotator"));
+        console.note(&format!("  {check}systemctl restart keyhole-rotator"));
         Ok(())
     }
 
@@ -163,7 +168,8 @@ impl RotatorAddArgs {
         if self.sslrootcert.as_ref().is_some_and(|path| !path.starts_with('/') && path != "system")
         {
             return Err(Failure::usage(
-                "--sslrootcert is relative, but each program has its own folder: begin it with /",
+                "--sslrootcert must be an absolute path, because applications run in different \
+                 directories",
             ));
         }
 
@@ -186,13 +192,17 @@ impl RotatorAddArgs {
                 if parse(&text)?.values().all(|wanted| has_same_roles(wanted, &existing)) =>
             {
                 if !before.contains(&text) {
-                    console.warn(&format!("[{name}] in {file} has other settings, and keeps them; to change them, edit the file"));
+                    console.warn(&format!(
+                        "[{name}] already exists in {file} with different settings, which were \
+                         kept; to change them, edit the file"
+                    ));
                 }
                 String::new()
             }
             Some(_) => {
                 return Err(Failure::new(format!(
-                    "{file} has another section [{name}]: edit or remove it"
+                    "{file} already has a section [{name}] with a different source, roles or \
+                     admin; edit or remove that section"
                 )));
             }
         };
@@ -226,15 +236,18 @@ impl RotatorAddArgs {
 
         let reason = if is_rotated && !has_section {
             format!(
-                "a rotator makes secret {name} already, but its section is not in this file: repeat the command where it is, or choose another name"
+                "secret {name} is already rotated, but is not configured in this file; run the \
+                 command on its rotator's machine, or choose another name"
             )
         } else if rotation.is_none() && find(name).is_some() && !self.adopt {
             format!(
-                "secret {name} exists, and its programs would get another kind of value: choose another name, or add --adopt"
+                "secret {name} already exists, and rotation may change the format of its value; \
+                 choose another name, or add --adopt to replace the value"
             )
         } else if find(admin).is_some_and(|secret| !secret.labels.contains_key(LABEL)) {
             format!(
-                "secret {admin} exists, and the rotator needs this name for its login: choose another name than {name}"
+                "secret {admin} already exists, but the rotator needs that name for its own \
+                 login; choose a name other than {name}"
             )
         } else {
             return Ok(is_rotated);

@@ -106,7 +106,9 @@ async fn fetch_rotations(
         let problem = match &section.conflict {
             Some(conflict) => conflict.clone(),
             None if exists => {
-                format!("somebody else has made it; see 'keyhole rotator check {name}'")
+                format!(
+                    "the secret was not created by the rotator; see 'keyhole rotator check {name}'"
+                )
             }
             None => continue,
         };
@@ -161,7 +163,7 @@ fn secret_row(
 
 fn store_row(section: &config::StoreSection, report: &v1::SectionReport, now: u64) -> Datum {
     let (next, problem) = if !report.is_followed {
-        (String::new(), "no rotator follows it; see 'systemctl status keyhole-rotator'")
+        (String::new(), "no rotator is syncing it; see 'systemctl status keyhole-rotator'")
     } else if report.next_at <= now {
         ("now".to_owned(), report.problem.as_str())
     } else {

@@ -23,7 +23,8 @@ use crate::commands::manager::sandbox::is_unsandboxed;
 async fn send(manager: &mut ManagerClient, step: Step) -> Result<v1::FollowStoreReply, Status> {
     match manager.api.follow_store(v1::FollowStoreRequest { step: Some(step) }).await {
         Err(status) if status.code() == Code::Unimplemented => Err(Status::unavailable(
-            "this manager is older than 0.3, and knows no external stores; upgrade the managers",
+            "this manager is older than 0.3 and does not support external stores; upgrade the \
+             managers",
         )),
         response => Ok(response?.into_inner()),
     }

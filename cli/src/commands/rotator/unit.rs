@@ -20,7 +20,7 @@ pub(super) fn prepare(files: &RotatorFiles, config: &RotatorConfig) -> Result<()
         for (source, settings) in config.sources() {
             if !SourcePaths::default().is_built_in(source) {
                 return Err(Obstacle::ChosenByRoot(format!(
-                    "{source} is your own source, which may need root"
+                    "{source} is a custom source, which may need root"
                 )));
             }
             for (key, value) in settings.iter() {
@@ -44,7 +44,7 @@ pub(super) fn prepare(files: &RotatorFiles, config: &RotatorConfig) -> Result<()
         // Look at the link itself, because the user can remove the file behind it.
         if Path::new(OPERATOR_FILE).symlink_metadata().is_err() {
             return Err(Obstacle::ChosenByRoot(format!(
-                "it has no operator of its own in {OPERATOR_FILE}"
+                "its credentials file {OPERATOR_FILE} is missing"
             )));
         }
         sandbox.replace_with_symlink(Path::new(OPERATOR_FILE), Path::new(OWN_OPERATOR))
