@@ -18,9 +18,17 @@ use crate::work::{Managers, Sources};
 /// The result of a successful check.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct CheckReport {
-    /// The id of the throwaway credential.
-    pub id: String,
+    pub login: LoginTest,
     pub warnings: Vec<String>,
+}
+
+/// Whether the check could log in with a throwaway credential.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub enum LoginTest {
+    /// The throwaway credential `id` worked.
+    Passed { id: String },
+    /// No role is free until this old credential is revoked. That is normal after a rotation.
+    AwaitsRevocation { version: u64, id: String },
 }
 
 /// Checks one secret. With `adopt`, the rotator takes over roles and a value that it did not
@@ -51,7 +59,28 @@ pub async fn check(
         now: false,
         settings: settings(),
     };
-    let created = sources.call(section, &make).await?;
+    let created = match sources.call(section, &make).await {
+        Ok(created) => created,
+        Err(error) if error.is_none_free() => {
+            let info = managers.rotation_info(name).await?.unwrap_or_default();
+            let old = info.credentials.iter().find(|credential| {
+                rules::is_active(credential) && credential.version != info.current
+            });
+            let Some(old) = old else { return Err(error.into()) };
+            // After a leak, or once the managers have decided, the revocation should be done.
+            if old.ending || old.now || rules::is_leaked(&info) {
+                let reason = format!(
+                    "version {} ({}) is due for revocation, but is still valid; see 'keyhole \
+                     rotator ls' and 'systemctl status keyhole-rotator'",
+                    old.version, old.id
+                );
+                return Err(reason.into());
+            }
+            let login = LoginTest::AwaitsRevocation { version: old.version, id: old.id.clone() };
+            return Ok(CheckReport { login, warnings });
+        }
+        Err(error) => return Err(error.into()),
+    };
 
     let test = TestRequest { id: created.id, value: created.value, settings: settings() };
     let tested = async {
@@ -66,7 +95,7 @@ pub async fn check(
         .await;
     tested?;
     revoked?;
-    Ok(CheckReport { id: test.id, warnings })
+    Ok(CheckReport { login: LoginTest::Passed { id: test.id }, warnings })
 }
 
 /// Compares the source's credentials with the managers' records, and returns the warnings.

@@ -21,7 +21,7 @@ use keyhole_client::options::global::GlobalOptions;
 use keyhole_client::rotator::CONFIG_FILE;
 use keyhole_domain::SecretName;
 use keyhole_proto::v1::rotate_at_source_request::{Step, Watch};
-use keyhole_rotator::check::check;
+use keyhole_rotator::check::{LoginTest, check};
 use keyhole_rotator::config::{self, Section};
 use keyhole_rotator::source::SourcePaths;
 use keyhole_rotator::sources;
@@ -241,7 +241,7 @@ impl RotatorCheckArgs {
                     for warning in &checked.warnings {
                         console.warn(&format!("{name}: {warning}"));
                     }
-                    console.line(&format!("{name}: ok, tried with {}", checked.id))?;
+                    console.line(&describe_login_test(name, &checked.login))?;
                 }
                 Err(reason) => {
                     console
@@ -259,6 +259,17 @@ impl RotatorCheckArgs {
             }
         }
         outcome
+    }
+}
+
+fn describe_login_test(name: &SecretName, login: &LoginTest) -> String {
+    match login {
+        LoginTest::Passed { id } => format!("{name}: ok, tried with {id}"),
+        LoginTest::AwaitsRevocation { version, id } => format!(
+            "{name}: login test skipped, because version {version} ({id}) is not revoked yet\n  \
+             This is normal after a rotation. The test needs a free role, so check again later.\n  \
+             To see what the revocation is waiting for: keyhole status"
+        ),
     }
 }
 
