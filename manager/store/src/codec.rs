@@ -58,8 +58,8 @@ impl DecodeError {
     /// wrote this field.
     pub fn unknown(field: &'static str, kind: u32) -> Self {
         let reason = format!(
-            "kind {kind} is unknown to keyhole {VERSION}, because a newer version wrote it; \
-             upgrade this manager"
+            "kind {kind} is unknown to keyhole {VERSION}; upgrade this manager to the newer \
+             version that wrote it"
         );
         Self::newer(field, reason)
     }
