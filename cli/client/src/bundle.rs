@@ -116,7 +116,8 @@ impl CredentialBundle {
         let mode = fs::metadata(path).map_err(to_failure)?.mode();
         if mode & 0o077 != 0 {
             return Err(Failure::new(format!(
-                "{file_name} has an operator's key, but other users can read it; run 'chmod 600' on the file"
+                "{file_name} contains an operator's private key, but other users can read it; run \
+                 'chmod 600' on the file"
             )));
         }
         let mut text = fs::read_to_string(path).map_err(to_failure)?;
@@ -133,7 +134,8 @@ impl CredentialBundle {
         match bundle.format {
             FORMAT => Ok(bundle),
             other => Err(Failure::new(format!(
-                "{file_name} has format {other}, this keyhole knows format {FORMAT}; use a newer keyhole"
+                "{file_name} has format {other}, but this version of keyhole supports only format \
+                 {FORMAT}; use a newer keyhole"
             ))),
         }
     }
@@ -203,11 +205,11 @@ impl NewCredentialsFile {
             |error| {
                 let advice = match error.kind() {
                     io::ErrorKind::AlreadyExists => {
-                        "; it is not overwritten: remove it, or give another name"
+                        "; remove the existing file, or choose another name"
                     }
                     _ => "",
                 };
-                Failure::new(format!("cannot make {}: {error}{advice}", path.display()))
+                Failure::new(format!("cannot create {}: {error}{advice}", path.display()))
             },
         )?;
         Ok(Self { path: path.to_owned(), file, kept: false })
@@ -259,7 +261,7 @@ mod tests {
         assert_eq!(read.identity().unwrap().subject().not_after, 4_000_000_000);
         read.tls().unwrap();
         let taken = NewCredentialsFile::create(&path).err().unwrap().to_string();
-        assert!(taken.contains("not overwritten"), "{taken}");
+        assert!(taken.contains("remove the existing file"), "{taken}");
         drop(NewCredentialsFile::create(&dir.path().join("dropped")).unwrap());
         assert!(!dir.path().join("dropped").exists());
     }

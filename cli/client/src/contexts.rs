@@ -50,7 +50,7 @@ impl ContextStore {
         }
         // Without HOME, as under a systemd timer, this asks the user database.
         let home = std::env::home_dir().filter(|home| home.is_absolute()).ok_or_else(|| {
-            Failure::new("the directory of contexts is unknown: set HOME or KEYHOLE_CONTEXT_DIR")
+            Failure::new("cannot find the context directory: set HOME or KEYHOLE_CONTEXT_DIR")
         })?;
         Ok(Self { dir: home.join(".keyhole/contexts"), requested })
     }
@@ -141,7 +141,8 @@ impl ContextStore {
         let path = dir.join(CREDENTIALS_FILE);
         if !path.exists() {
             let failure = Failure::new(format!(
-                "context {name} not found; make it with 'keyhole context create {name} --from FILE'"
+                "context {name} not found; create it with 'keyhole context create {name} --from \
+                 FILE'"
             ));
             return Err(failure.about(name));
         }
@@ -163,12 +164,12 @@ impl ContextStore {
             .recursive(true)
             .mode(0o700)
             .create(&self.dir)
-            .map_err(|error| self.io_failure("make", "", &error))?;
+            .map_err(|error| self.io_failure("create", "", &error))?;
         DirBuilder::new().mode(0o700).create(&dir).map_err(|error| match error.kind() {
             io::ErrorKind::AlreadyExists => {
                 Failure::new(format!("context {name} already exists")).about(name)
             }
-            _ => self.io_failure("make", name, &error),
+            _ => self.io_failure("create", name, &error),
         })?;
         write_new_bundle(&dir.join(CREDENTIALS_FILE), bundle).inspect_err(|_| {
             let _ = fs::remove_dir(&dir);
@@ -216,7 +217,7 @@ fn validate_name(name: &str) -> Result<(), Failure> {
         return Ok(());
     }
     Err(Failure::new(match name {
-        DEFAULT => "the context 'default' is this machine's socket; it is always there".to_owned(),
+        DEFAULT => "the context 'default' is built in and always refers to this machine's socket".to_owned(),
         _ => format!(
             "invalid context name {name:?}: only 1 to 64 characters of [a-zA-Z0-9_.+-] are allowed, and the first must be \
              [a-zA-Z0-9]"
@@ -271,12 +272,13 @@ impl Context {
             )
         });
         let advice = if has_other_ca {
-            "; if the cluster's root CA has changed, ask an administrator for a new file"
+            "; if the cluster's root CA has changed, ask an administrator for a new credentials \
+             file"
         } else {
             ""
         };
         let reasons = errors.iter().map(ToString::to_string).collect::<Vec<_>>().join("; ");
-        Failure::new(format!("no manager of context {} serves: {reasons}{advice}", self.name))
+        Failure::new(format!("no manager of context {} is available: {reasons}{advice}", self.name))
     }
 
     /// Saves the managers' current addresses for later commands.

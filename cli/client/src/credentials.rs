@@ -64,7 +64,8 @@ pub fn expect_file(option: &str, path: &Path) -> Result<(), Failure> {
         Ok(())
     } else {
         Err(Failure::new(format!(
-            "cannot find the file that --{option} names; give the path of a file, not the file's content"
+            "cannot find the file given with --{option}; give the path of a file, not the file's \
+             content"
         )))
     }
 }

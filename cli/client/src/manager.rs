@@ -142,7 +142,8 @@ fn no_manager_here(global: &GlobalOptions) -> Failure {
         )
     } else {
         format!(
-            "this machine has none. Create a cluster with 'keyhole cluster init', or reach one with {remote}"
+            "this machine has no manager. Create a cluster with 'keyhole cluster init', or \
+             connect to one with {remote}"
         )
     };
     Failure::new(format!("cannot reach the manager at unix://{}: {reason}", host::MANAGER_SOCKET))

@@ -81,7 +81,7 @@ impl fmt::Display for AppliedSecret {
             SecretChange::Created => "created",
             SecretChange::Rotated => "rotated",
             SecretChange::Labelled => "new labels",
-            SecretChange::Kept => "not taken from its unchanged file",
+            SecretChange::Kept => "kept because its file is unchanged",
             SecretChange::Unchanged => "unchanged",
         };
         let from = match (self.change, self.inputs.as_slice()) {
@@ -162,8 +162,8 @@ pub fn seal<V: Borrow<SecretBytes>>(
         bytes += secret.len() + value.enc.len() + value.ciphertext.len() + FRAME_BYTES;
         if bytes > MAX_REQUEST_BYTES {
             return Err(Failure::new(format!(
-                "cannot {purpose} {count} secrets in one command, which takes at most {} MiB: {purpose} the first \
-                 {}, then the others",
+                "cannot {purpose} {count} secrets in one command, because a request is limited to \
+                 {} MiB: {purpose} the first {}, then the others",
                 MAX_REQUEST_BYTES >> 20,
                 sealed.len()
             )));

@@ -43,7 +43,7 @@ impl HandledSignals {
     pub fn install() -> Result<Self, Failure> {
         let listen = |kind| {
             unix::signal(kind)
-                .map_err(|error| Failure::new(format!("cannot wait for signals: {error}")))
+                .map_err(|error| Failure::new(format!("cannot install signal handlers: {error}")))
         };
         Ok(Self {
             interrupt: listen(SignalKind::interrupt())?,

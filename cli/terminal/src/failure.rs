@@ -192,7 +192,8 @@ impl Failure {
     /// must not make the operator repeat the change.
     pub fn while_waiting(done: &str, status_command: &str, status: &Status) -> Self {
         let message = format!(
-            "{done}; waiting for it failed ({}): see how far it is with 'keyhole {status_command}'",
+            "{done}; waiting for it failed ({}): check its progress with 'keyhole \
+             {status_command}'",
             status_message(status)
         );
         Self::with_kind(Kind::Status(status.code()), message)
@@ -201,8 +202,8 @@ impl Failure {
     /// The failure to tell the managers that the operator has seen the unlock key.
     pub fn unacknowledged_unlock_key(status: &Status) -> Self {
         let message = format!(
-            "the key was shown, but the managers could not be told ({}), so their stores keep the old keys: run \
-             'keyhole cluster unlock-key' again",
+            "the key was shown, but the managers could not be notified ({}), so they still use \
+             the old database keys: run 'keyhole cluster unlock-key' again",
             status_message(status)
         );
         Self::with_kind(Kind::Status(status.code()), message)
@@ -234,28 +235,28 @@ fn lost_response_cause(status: &Status) -> Option<String> {
     }
     if let Some(cause) = status.source() {
         return Some(format!(
-            "the connection was lost before an answer came ({})",
+            "the connection was lost before a response arrived ({})",
             root_cause(cause)
         ));
     }
     // tonic has no code of its own for this.
     let is_timeout = status.code() == Code::Cancelled && status.message() == "Timeout expired";
-    is_timeout.then(|| "no answer came in time".to_owned())
+    is_timeout.then(|| "the request timed out".to_owned())
 }
 
 /// The text of an error for the operator. It says what happened to the connection, or repeats the
 /// message from the manager or the node.
 fn describe_status(status: &Status) -> String {
     if http2::never_sent(status) {
-        return "the other side closed the connection before the request was sent, perhaps because it is stopping; \
-                nothing was done: try again"
+        return "the server closed the connection before the request was sent, perhaps because it is \
+             stopping; nothing was done: try again"
             .to_owned();
     }
     match (status.code(), status.message()) {
         (Code::Unimplemented, _) => {
-            "the other side does not know this request; it runs another version of keyhole: update the older of the \
-             two"
-            .to_owned()
+            "the server does not support this request, because it runs a different version of \
+             keyhole: upgrade whichever is older"
+                .to_owned()
         }
         (code, "") => format!("the request failed with {}, without a reason", code_name(code)),
         (_, message) => message.to_owned(),
@@ -275,7 +276,7 @@ impl From<io::Error> for Failure {
     fn from(error: io::Error) -> Self {
         match error.kind() {
             io::ErrorKind::BrokenPipe => Self::with_kind(Kind::BrokenPipe, ""),
-            _ => Self::new(format!("cannot write the answer: {error}")),
+            _ => Self::new(format!("cannot write the output: {error}")),
         }
     }
 }
@@ -313,7 +314,7 @@ mod tests {
         let failure = Failure::while_waiting("root CA 2 is made", "cluster status", &gone);
         assert_eq!(
             failure.to_string(),
-            "root CA 2 is made; waiting for it failed (connection closed): see how far it is with 'keyhole cluster \
+            "root CA 2 is made; waiting for it failed (connection closed): check its progress with 'keyhole cluster \
              status'"
         );
         assert_eq!(failure.code(), "UNAVAILABLE");

@@ -66,7 +66,7 @@ pub fn read_hidden(
     until: EndKey,
 ) -> Result<SecretBytes, Failure> {
     let terminal_error = |error: &dyn std::fmt::Display| {
-        Failure::new(format!("cannot ask at the terminal: {error}; use standard input"))
+        Failure::new(format!("cannot read from the terminal: {error}; use standard input"))
     };
     let stdin = io::stdin();
     let original = tcgetattr(&stdin).map_err(|e| terminal_error(&e))?;
@@ -94,13 +94,13 @@ pub fn read_hidden(
     match outcome.map_err(|e| terminal_error(&e))? {
         PromptOutcome::Complete => Ok(answer.into_bytes()),
         PromptOutcome::TooLong => Err(Failure::new(format!(
-            "more than {limit} bytes were typed or pasted, which is the limit; nothing was done"
+            "the input exceeds the limit of {limit} bytes; nothing was done"
         ))),
         PromptOutcome::Interrupted(signal) => {
             // Send the signal to the whole process group, as the terminal does, so that a calling
             // script stops too.
             kill_current_process_group(signal).map_err(|e| terminal_error(&e))?;
-            Err(Failure::new("no answer was given; nothing was done"))
+            Err(Failure::new("the prompt was interrupted; nothing was done"))
         }
     }
 }

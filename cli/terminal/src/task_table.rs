@@ -13,7 +13,7 @@ use crate::text::{natural, time};
 pub struct PsOptions {
     #[command(flatten)]
     list: ListOptions,
-    /// Print whole ids
+    /// Print full IDs
     #[arg(long)]
     no_trunc: bool,
 }

@@ -34,7 +34,7 @@ pub struct ValueOptions {
     /// Accept an empty value
     #[arg(long)]
     pub allow_empty: bool,
-    /// Generate 32 random letters and digits, in place of a file
+    /// Generate 32 random letters and digits instead of reading a file
     #[arg(long, conflicts_with_all = ["trim_newline", "allow_empty"])]
     pub generate: bool,
     #[arg(skip)]
@@ -74,8 +74,9 @@ impl ValueOptions {
             trim_newline(&mut value);
         } else if self.is_template && value.as_slice().windows(2).any(|pair| pair == b"\r\n") {
             console.warn(&format!(
-                "the template of {name} has the line ends of Windows, which a shell takes for a part of each value; if \
-                 the program does not want them, save it with those of Linux"
+                "the template of {name} has Windows line endings (CRLF), and a shell treats the \
+                 CR as part of each value; save it with LF line endings unless the program \
+                 expects CRLF"
             ));
         } else if !self.is_template && value.as_slice().ends_with(b"\n") {
             console.hint(&format!(
@@ -101,8 +102,8 @@ impl ValueOptions {
         // Do not repeat `source` before the file is open. Somebody may have typed the value itself.
         let file = File::open(source).map_err(|error| {
             Failure::new(format!(
-                "secret {name}: cannot open the file with its value: {error}; give the path of a readable file, not \
-                 the value, or - for standard input"
+                "secret {name}: cannot open the file with its value: {error}; give a file path or \
+                 - for standard input, not the value itself"
             ))
             .about(name)
         })?;
@@ -132,7 +133,7 @@ pub fn generate() -> Result<SecretBytes, Failure> {
     for byte in value.as_mut_slice() {
         while !byte.is_ascii_alphanumeric() {
             getrandom::fill(std::slice::from_mut(byte)).map_err(|error| {
-                Failure::new(format!("the kernel gave no random bytes: {error}"))
+                Failure::new(format!("cannot get random bytes from the kernel: {error}"))
             })?;
         }
     }

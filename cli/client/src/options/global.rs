@@ -32,14 +32,8 @@ pub struct GlobalOptions {
         value_name = "CONTEXT"
     )]
     pub context: Option<String>,
-    /// Folder of contexts [default: ~/.keyhole/contexts]
-    #[arg(
-        long,
-        global = true,
-        hide_env = true,
-        env = "KEYHOLE_CONTEXT_DIR",
-        value_name = "FOLDER"
-    )]
+    /// Directory of contexts [default: ~/.keyhole/contexts]
+    #[arg(long, global = true, hide_env = true, env = "KEYHOLE_CONTEXT_DIR", value_name = "DIR")]
     pub context_dir: Option<PathBuf>,
     /// Certificate of the operator, for tcp:// (PEM)
     #[arg(long, global = true, value_name = "FILE")]
@@ -50,7 +44,7 @@ pub struct GlobalOptions {
     /// CA certificate of the cluster (PEM)
     #[arg(long, global = true, value_name = "FILE")]
     pub ca: Option<PathBuf>,
-    /// Token of a pod in Kubernetes, instead of --cert and --key
+    /// Kubernetes service account token, instead of --cert and --key
     #[arg(long, global = true, value_name = "FILE")]
     pub pod_token: Option<PathBuf>,
     /// Socket of this machine's node
@@ -72,8 +66,7 @@ pub struct GlobalOptions {
 }
 
 /// Last line in the help of every command.
-const GLOBAL_OPTIONS_FOOTER: &str =
-    "Options of every command, such as --host and --output: keyhole --help";
+const GLOBAL_OPTIONS_FOOTER: &str = "Global options, such as --host and --output: keyhole --help";
 
 /// Shows the global options only in the help of `keyhole` itself, and not in the help of its
 /// commands.
@@ -99,7 +92,7 @@ impl GlobalOptions {
         let typed = |id| matches.value_source(id) == Some(ValueSource::CommandLine);
         match (typed("host"), typed("context")) {
             (true, true) => Err(Failure::usage(
-                "give either --host or --context: both say where the manager is",
+                "--host and --context both select the manager: use only one of them",
             )),
             (false, true) => {
                 self.host = None;

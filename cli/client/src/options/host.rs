@@ -27,7 +27,8 @@ impl FromStr for ManagerAddress {
         if let Some(path) = text.strip_prefix("unix://") {
             return match path {
                 "" => Err(format!(
-                    "{text:?} does not name a socket; write unix:///run/keyhole/manager.sock"
+                    "{text:?} has no socket path; for example, use \
+                     unix:///run/keyhole/manager.sock"
                 )),
                 path => Ok(Self::Unix(PathBuf::from(path))),
             };

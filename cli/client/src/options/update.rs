@@ -11,10 +11,10 @@ pub const UPDATE_OPTIONS: &str = "--update-parallelism or --update-monitor";
 /// Options for the rollouts of a service.
 #[derive(Debug, Args)]
 pub struct UpdateOptions {
-    /// Restart this many tasks at once after a rotation; 0 means all [default: 1]
+    /// Restart N tasks at a time after a rotation; 0 means all [default: 1]
     #[arg(long, value_name = "N")]
     update_parallelism: Option<u32>,
-    /// Require a task to stay healthy for this time with a new version [default: 5s; 2s without a restart]
+    /// Require a task to stay healthy this long with a new version [default: 5s; 2s without a restart]
     #[arg(long, value_name = "TIME", value_parser = parse_monitor)]
     update_monitor: Option<u64>,
 }
@@ -34,7 +34,7 @@ impl UpdateOptions {
 /// Reads a monitor period such as `1m30s`, and returns its milliseconds.
 pub fn parse_monitor(text: &str) -> Result<u64, String> {
     let time = humantime::parse_duration(text).map_err(|error| error.to_string())?;
-    time.as_millis().try_into().map_err(|_| "the time is too long".to_owned())
+    time.as_millis().try_into().map_err(|_| "the duration is too long".to_owned())
 }
 
 pub fn format_monitor(millis: u64) -> String {

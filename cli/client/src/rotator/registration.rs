@@ -156,7 +156,8 @@ async fn extend_operator(
         }
         Some(registered) if registered.role() != v1::OperatorRole::Rotator => {
             let reason = format!(
-                "{} has operator {}, who is no rotator: name another file with --operator",
+                "{} belongs to operator {}, which does not have the rotator role: choose another \
+                 file with --operator",
                 path.display(),
                 registered.name
             );
@@ -174,7 +175,8 @@ async fn extend_operator(
         });
     let Some(name) = free_name else {
         return Err(Failure::new(format!(
-            "operator {SERVICE}@{hostname} exists, but {} does not have it: remove the operator",
+            "operator {SERVICE}@{hostname} exists, but its credentials are not in {}: remove it \
+             with 'keyhole operator rm {SERVICE}@{hostname}'",
             path.display()
         )));
     };

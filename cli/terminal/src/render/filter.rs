@@ -27,7 +27,7 @@ impl FromStr for Filter {
 
     fn from_str(text: &str) -> Result<Self, String> {
         let (key, value) =
-            text.split_once('=').ok_or("a filter is written key=value, for example name=db")?;
+            text.split_once('=').ok_or("a filter must be key=value, for example name=db")?;
         let key = key.trim().to_ascii_lowercase();
         let value = value.trim().to_owned();
         let is_label = key == "label" || key == "node.label";
@@ -60,7 +60,7 @@ impl Filter {
         match filters.iter().find(|f| !valid_keys.contains(&f.key.as_str())) {
             None => Ok(()),
             Some(filter) => Err(format!(
-                "invalid filter '{}'; known here are {}",
+                "invalid filter '{}'; valid filters are {}",
                 filter.key,
                 valid_keys.join(", ")
             )),
@@ -81,7 +81,7 @@ impl Filter {
             });
             if !is_known {
                 return Err(format!(
-                    "invalid {key} '{}'; known are {}",
+                    "invalid {key} '{}'; valid values are {}",
                     filter.value,
                     valid_values.join(", ")
                 ));
@@ -211,7 +211,7 @@ mod tests {
     fn unknown_keys_and_bad_syntax_are_reported() {
         let filters = ["colour=red".parse().unwrap()];
         let error = Filter::check(&filters, &["id", "name"]).unwrap_err();
-        assert_eq!(error, "invalid filter 'colour'; known here are id, name");
+        assert_eq!(error, "invalid filter 'colour'; valid filters are id, name");
         assert!("name".parse::<Filter>().is_err());
     }
 }

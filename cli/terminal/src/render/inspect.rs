@@ -13,10 +13,10 @@ use crate::text::printable;
 /// The options of every `inspect`.
 #[derive(Debug, Clone, Default, clap::Args)]
 pub struct InspectOptions {
-    /// Format with fields: 'json', 'pretty' or any text with {{.Spec.Name}}
+    /// Format the output: 'json', 'pretty' or a template like {{.Spec.Name}}
     #[arg(short, long, value_name = "FORMAT", conflicts_with = "pretty")]
     pub format: Option<String>,
-    /// Print it for people to read
+    /// Print human-readable text
     #[arg(long)]
     pub pretty: bool,
 }

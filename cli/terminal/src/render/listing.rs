@@ -11,13 +11,13 @@ use crate::text::printable;
 /// The options of all lists.
 #[derive(Debug, Clone, Default, clap::Args)]
 pub struct ListOptions {
-    /// Print ids only
+    /// Print only IDs
     #[arg(short, long)]
     pub quiet: bool,
-    /// Show only matches: name=PREFIX, name=*-key, or another of the filters below
+    /// Filter the list: name=PREFIX, name=*-key, or another filter listed below
     #[arg(short, long = "filter", value_name = "KEY=VALUE")]
     pub filters: Vec<Filter>,
-    /// Format with fields: 'json', 'table {{.ID}}\t{{.Name}}' or any text with {{.Name}}
+    /// Format the output: 'json', 'table {{.ID}}\t{{.Name}}' or a template like {{.Name}}
     #[arg(long, value_name = "FORMAT")]
     pub format: Option<String>,
     /// `--output`, which every command has. With `json`, a list is JSON without `--format`, too.
@@ -228,7 +228,10 @@ mod tests {
     #[test]
     fn format_keywords_of_other_tools_are_refused() {
         let error = show(Some("yaml"), false).unwrap_err();
-        assert!(error.contains("yaml is no format here; write json, table or"), "{error}");
+        assert!(
+            error.contains("this command does not support yaml; use json, table or"),
+            "{error}"
+        );
     }
 
     #[test]

@@ -101,9 +101,9 @@ fn fail<T>(message: impl Into<String>) -> Result<T, TemplateError> {
 fn type_name(value: &Datum) -> &'static str {
     match value {
         Datum::Null | Datum::Unused => "nothing",
-        Datum::Bool(_) => "true or false",
+        Datum::Bool(_) => "a boolean",
         Datum::Number(_) => "a number",
-        Datum::Text(_) => "a text",
+        Datum::Text(_) => "a string",
         Datum::Time(_) => "a time",
         Datum::List(_) => "a list",
         Datum::Map(_) => "a map",
@@ -126,7 +126,8 @@ impl Template {
     pub(crate) fn parse_option(format: &str, formats: &str) -> Result<Self, TemplateError> {
         match FORMAT_KEYWORDS.iter().find(|word| word.eq_ignore_ascii_case(format.trim())) {
             Some(word) => fail(format!(
-                "{word} is no format here; write {formats} or a text with fields, such as {{{{.ID}}}}"
+                "this command does not support {word}; use {formats} or a Go template, such as \
+                 {{{{.ID}}}}"
             )),
             None => Self::parse(format),
         }
@@ -257,7 +258,7 @@ mod tests {
             "{{$n := $n}}",
         ] {
             let error = Template::parse(format).unwrap_err().to_string();
-            assert!(error.contains("variable $n is unknown"), "{format}: {error}");
+            assert!(error.contains("variable $n is undefined"), "{format}: {error}");
         }
     }
 
@@ -310,7 +311,7 @@ mod tests {
     fn unsupported_format_keywords_are_refused() {
         for word in ["yaml", "csv", "wide", "ID", "Name", " json "] {
             let error = Template::parse_option(word, "json, table").unwrap_err().to_string();
-            assert!(error.contains("write json, table or"), "{word}: {error}");
+            assert!(error.contains("use json, table or"), "{word}: {error}");
         }
         for text in ["x", "one per line", "{{.ID}} yaml", "yaml:"] {
             assert!(Template::parse_option(text, "json").is_ok(), "{text}");
@@ -343,9 +344,9 @@ mod tests {
             ("{{printf \"%5.2f\" .ID}}", "%s %v %d"),
             ("{{.CreatedAt.Century}}", "Year, Month"),
             ("{{.CreatedAt.Format}}x{{.CreatedAt.Format 1}}", "layout"),
-            ("{{lt .ID 1}}", "lt cannot take (a text, a number)"),
+            ("{{lt .ID 1}}", "lt does not accept these arguments: (a string, a number)"),
             ("{{slice .ID 2 1}}", "2 to 1"),
-            ("{{slice .ID 9}}", "length of 3"),
+            ("{{slice .ID 9}}", "for length 3"),
         ] {
             let error = apply(format).unwrap_err();
             assert!(error.contains(word), "{format}: {error}");

@@ -188,14 +188,19 @@ fn time_field(moment: TemplateTime, name: &str) -> Result<Datum, TemplateError> 
         "Weekday" => moment.format("Monday").into(),
         _ => match moment.number(name) {
             Some(number) => number.into(),
-            None => return fail(format!("a time has no {name:?}; it has {}", timestamp::PARTS)),
+            None => {
+                return fail(format!(
+                    "a time has no field {name:?}; valid fields are {}",
+                    timestamp::PARTS
+                ));
+            }
         },
     })
 }
 
 fn unknown_field(name: &str, fields: &[(&'static str, Datum)]) -> Result<Datum, TemplateError> {
     let names: Vec<_> = fields.iter().map(|(field, _)| *field).collect();
-    fail(format!("field {name:?} is unknown; known here are {}", names.join(", ")))
+    fail(format!("field {name:?} is unknown; valid fields are {}", names.join(", ")))
 }
 
 fn lookup(texts: &BTreeMap<String, String>, key: &str) -> Datum {

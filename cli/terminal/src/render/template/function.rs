@@ -135,7 +135,7 @@ pub(super) fn call(function: Function, mut arguments: Vec<Datum>) -> Result<Datu
 fn type_error(function: Function, arguments: &[Datum]) -> Result<Datum, TemplateError> {
     let name = Function::NAMES.iter().find(|(_, f)| *f == function).map_or("?", |(name, _)| *name);
     let given: Vec<_> = arguments.iter().map(type_name).collect();
-    fail(format!("{name} cannot take ({})", given.join(", ")))
+    fail(format!("{name} does not accept these arguments: ({})", given.join(", ")))
 }
 
 fn title(text: &str) -> String {
@@ -186,7 +186,7 @@ fn slice(value: &Datum, from: u64, to: Option<u64>) -> Result<Datum, TemplateErr
         (Some(part), _) => Ok(part),
         (None, length) => {
             let to = to.map(|to| format!(" to {to}")).unwrap_or_default();
-            fail(format!("slice from {from}{to} is not within a length of {length}"))
+            fail(format!("slice from {from}{to} is out of range for length {length}"))
         }
     }
 }
@@ -200,7 +200,10 @@ fn index(value: &Datum, keys: &[Datum]) -> Result<Datum, TemplateError> {
                 match found {
                     Some(item) => item.clone(),
                     None => {
-                        return fail(format!("index {at} is beyond a list of {}", items.len()));
+                        return fail(format!(
+                            "index {at} is out of range for a list of length {}",
+                            items.len()
+                        ));
                     }
                 }
             }

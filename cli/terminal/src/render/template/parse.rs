@@ -18,8 +18,8 @@ pub(super) fn template(format: &str) -> Result<Vec<Node>, TemplateError> {
     let mut parser = BlockParser { pieces: pieces(format)?.into_iter(), depth: 0, variables };
     match parser.nodes()? {
         (nodes, Stop::Finished) => Ok(nodes),
-        (_, Stop::End) => fail("{{end}} without a block to end"),
-        (_, Stop::Else(_)) => fail("{{else}} without a block around it"),
+        (_, Stop::End) => fail("{{end}} without a matching if, range or with"),
+        (_, Stop::Else(_)) => fail("{{else}} without a matching if, range or with"),
     }
 }
 
@@ -233,7 +233,7 @@ fn position(name: &str, variables: &[String]) -> Result<usize, TemplateError> {
     match variables.iter().rposition(|variable| variable == name) {
         Some(position) => Ok(position),
         None => {
-            fail(format!("variable ${name} is unknown here; {{{{${name} := .Name}}}} makes it"))
+            fail(format!("variable ${name} is undefined; declare it with {{{{${name} := .Name}}}}"))
         }
     }
 }
@@ -271,7 +271,7 @@ impl PipelineParser<'_> {
             operands.push(self.operand(token)?);
         }
         if operands.is_empty() {
-            return fail("an empty action, or nothing beside a '|'; write for example {{.Name}}");
+            return fail("empty action, or '|' without a command; write for example {{.Name}}");
         }
         Ok(Command(operands))
     }
@@ -329,7 +329,8 @@ fn word_operand(word: &str) -> Result<Operand, TemplateError> {
         None => {
             let names: Vec<_> = Function::NAMES.iter().map(|(name, _)| *name).collect();
             fail(format!(
-                "function {word:?} is unknown; known are {} (a field begins with a dot: {{{{.Name}}}})",
+                "function {word:?} is unknown; valid functions are {} (a field begins with a dot: \
+                 {{{{.Name}}}})",
                 names.join(", ")
             ))
         }

@@ -40,7 +40,7 @@ pub(super) fn printf(
                 }
                 None => return fail(format!("printf has no value for %{verb}")),
             },
-            None => return fail("printf: the text ends with an open %"),
+            None => return fail("printf: the format ends with an incomplete % verb"),
         }
         rest = chars.as_str();
     }
@@ -112,11 +112,15 @@ fn format_value(
         ('t', Datum::Bool(value)) => value.to_string(),
         ('d' | 'x' | 't', value) => {
             return fail(format!(
-                "printf %{verb} cannot take {}; %v takes everything",
+                "printf %{verb} cannot format {}; use %v, which accepts any type",
                 type_name(value)
             ));
         }
-        _ => return fail(format!("printf %{verb} is unknown; known are %s %v %d %q %x %t and %%")),
+        _ => {
+            return fail(format!(
+                "printf %{verb} is unknown; valid verbs are %s %v %d %q %x %t and %%"
+            ));
+        }
     })
 }
 
@@ -153,11 +157,11 @@ mod tests {
     fn invalid_formats_are_reported() {
         for (format, values, words) in [
             ("%f", vec![Datum::from("a")], "%s %v %d"),
-            ("%d", vec!["a".into()], "%d cannot take a text"),
+            ("%d", vec!["a".into()], "%d cannot format a string"),
             ("%s %s", vec!["a".into()], "no value for %s"),
             ("a", vec!["a".into()], "1 more values"),
-            ("%", vec!["a".into()], "open %"),
-            ("%-5", vec!["a".into()], "open %"),
+            ("%", vec!["a".into()], "incomplete %"),
+            ("%-5", vec!["a".into()], "incomplete %"),
         ] {
             let error = printf(format, &values, TemplateMode::Values).unwrap_err().to_string();
             assert!(error.contains(words), "{format}: {error}");
