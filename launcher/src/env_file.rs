@@ -67,7 +67,8 @@ fn parse_assignment(rest: &mut &[u8]) -> Result<(OsString, OsString), &'static s
     take_while(rest, |byte| b" \t".contains(&byte));
     if !matches!(rest, [] | [b'\r' | b'\n' | b'#', ..]) {
         return Err(
-            "the value has a space outside quotes: put it in single quotes, or in the template, add | sh",
+            "the value has a space outside quotes: put it in single quotes, or add | sh in the \
+             template",
         );
     }
     check_value(name, &value)?;
@@ -76,7 +77,7 @@ fn parse_assignment(rest: &mut &[u8]) -> Result<(OsString, OsString), &'static s
 
 fn parse_value(rest: &mut &[u8]) -> Result<Vec<u8>, &'static str> {
     const SPECIAL: &[u8] = b"$`\\";
-    const EXPANSION_ERROR: &str = r"the value has $, ` or \ outside single quotes, which a shell would replace: put it in single quotes, or in the template, add | sh";
+    const EXPANSION_ERROR: &str = r"the value has $, ` or \ outside single quotes, which a shell would expand: put it in single quotes, or add | sh in the template";
     let mut value = Vec::new();
     let initial_len = rest.len();
     loop {
@@ -93,7 +94,8 @@ fn parse_value(rest: &mut &[u8]) -> Result<Vec<u8>, &'static str> {
         }
         if segments.filter_map(tilde_user).any(|user| user.is_empty() || is_in_etc_passwd(user)) {
             return Err(
-                "the value has a ~ outside quotes, which a shell would replace: write the full path or quote it, or in the template, add | sh",
+                "the value has a ~ outside quotes, which a shell would expand: write the full \
+                 path or quote it, or add | sh in the template",
             );
         }
         value.extend(plain);
@@ -111,7 +113,8 @@ fn parse_value(rest: &mut &[u8]) -> Result<Vec<u8>, &'static str> {
                 }
                 value.extend(quoted);
                 *rest = rest.get(1..).ok_or(
-                    "a quote is not closed: put it in single quotes, or in the template, add | sh",
+                    "a quote is not closed: put the value in single quotes, or add | sh in the \
+                     template",
                 )?;
             }
             [b'$' | b'`' | b'\\', ..] => return Err(EXPANSION_ERROR),

@@ -74,7 +74,8 @@ impl Environment {
                     let name = name.display();
                     let _ = writeln!(
                         stderr(),
-                        "{PROGRAM}: warning: the container's own {name} overrides that of {file}"
+                        "{PROGRAM}: warning: the container's own {name} overrides the value in \
+                         {file}"
                     );
                 }
             }

@@ -39,12 +39,11 @@ impl<'a> TaskFiles<'a> {
             Ok(length) if (length as u64) < MAX_FILE_BYTES => Ok(content),
             Ok(_) => Err("the file is too large to be a secret".to_owned()),
             Err(error) if error.kind() == ErrorKind::NotFound => Err(format!(
-                "{} has no such file: name the target of one of the service's grants",
+                "{} has no such file: use the target of one of the service's grants",
                 self.directory.display()
             )),
             Err(error) if error.kind() == ErrorKind::PermissionDenied => {
-                Err("this user may not read the file: check the grant's uid, gid and mode"
-                    .to_owned())
+                Err("permission denied: check the grant's uid, gid and mode".to_owned())
             }
             Err(error) => Err(format!("cannot read the file: {error}")),
         }

@@ -34,8 +34,8 @@ use crate::session::DockerSession;
 const ENGINE_VARIABLES: [&str; 4] =
     ["DOCKER_HOST", "DOCKER_CONTEXT", "DOCKER_TLS_VERIFY", "DOCKER_CERT_PATH"];
 
-const NO_EXTENSION: &str = "a stack cannot use x-keyhole, whose variables would need the launcher on every machine \
-    of the Swarm: let the application read /run/secrets, and use the label keyhole.on-rotate and template_driver";
+const NO_EXTENSION: &str = "a stack cannot use x-keyhole, because the launcher is not on every Swarm machine: read \
+     secrets from /run/secrets, and use the label keyhole.on-rotate and template_driver instead";
 
 /// Runs a docker command with Keyhole's secrets.
 pub async fn run(arguments: Vec<OsString>, global: &GlobalOptions) -> Result<(), Failure> {
@@ -209,7 +209,8 @@ async fn wait_for_cleanups(session: &DockerSession, signals: &mut HandledSignals
     tokio::select! {
         () = session.cleanups.finished() => {}
         _ = signals.next() => session.warn(
-            "Keyhole's services stay, because their containers have not stopped; remove them with 'keyhole service rm'",
+            "Keyhole's services were not removed, because their containers are still running; \
+             remove them with 'keyhole service rm'",
         ),
     }
 }
@@ -231,7 +232,7 @@ impl PrivateSocket {
         builder.prefix("keyhole-docker-").permissions(Permissions::from_mode(0o700));
         let dir = builder.tempdir_in(&parent).map_err(|error| {
             Failure::new(format!(
-                "cannot make a folder for a socket in {}: {error}",
+                "cannot create a socket directory in {}: {error}",
                 parent.display()
             ))
         })?;

@@ -72,10 +72,9 @@ impl Database {
         }
         let text = self.section(&server_settings, &network, &registration);
         let mut parsed = config::parse(&text).map_err(Failure::new)?;
-        let section = parsed
-            .secrets
-            .remove(&self.secret)
-            .ok_or_else(|| Failure::new("its section is missing"))?;
+        let section = parsed.secrets.remove(&self.secret).ok_or_else(|| {
+            Failure::new("the generated rotator configuration has no section for this secret")
+        })?;
         let mut setup = Setup::new(
             self.dialect,
             SetupMode::Unattended,
@@ -120,7 +119,8 @@ impl Database {
             None if reconciler.secret(self.secret.as_str()).await?.is_none() => {}
             _ => {
                 return Err(Failure::new(
-                    "it exists, and this project has not created it: give it another key in the compose file",
+                    "it already exists and was not created by this project: rename it in the \
+                     compose file",
                 ));
             }
         }
@@ -168,8 +168,9 @@ fn check_machine(rotator: Option<v1::ServiceInfo>, hostname: &str) -> Result<(),
             && !other.eq_ignore_ascii_case(hostname)
         {
             return Err(Failure::new(format!(
-                "only {other} may run the rotator; to let this machine read all its logins too, run: keyhole service update \
-                 {SERVICE} --constraint-rm '{constraint}' --constraint-add 'node.hostname in {other},{hostname}'"
+                "only {other} may run the rotator; to let this machine read all of the rotator's \
+                 logins too, run: keyhole service update {SERVICE} --constraint-rm '{constraint}' \
+                 --constraint-add 'node.hostname in {other},{hostname}'"
             )));
         }
     }

@@ -64,9 +64,10 @@ impl DryRun {
                 .await
             }
             // Keeps the client from waiting for a registry or for containers.
-            (&Method::GET, ["distribution" | "tasks", ..]) => {
-                Ok(json_response(StatusCode::NOT_FOUND, &json!({"message": "this is a rehearsal"})))
-            }
+            (&Method::GET, ["distribution" | "tasks", ..]) => Ok(json_response(
+                StatusCode::NOT_FOUND,
+                &json!({"message": "not available in a dry run"}),
+            )),
             (&Method::GET | &Method::HEAD, _) => engine.forward(request).await,
             (_, [kind, "create"]) => Ok(self.create(kind, &read_json(request.into_body()).await?)),
             _ => Ok(json_response(StatusCode::OK, &json!({}))),

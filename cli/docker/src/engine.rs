@@ -78,7 +78,7 @@ impl DockerEngine {
         let to_failure = |error: &dyn std::fmt::Display| {
             let address = match self {
                 Self::Socket(path) => format!("unix://{}", path.display()),
-                Self::Remote(_) => "its address".to_owned(),
+                Self::Remote(_) => "its remote address".to_owned(),
             };
             Failure::new(format!(
                 "cannot reach the Docker engine at {address}: {error}; is it running? set DOCKER_HOST if it is elsewhere"

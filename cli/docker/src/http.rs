@@ -16,8 +16,7 @@ pub(crate) async fn read_json(body: Body) -> Result<Value, Failure> {
     if bytes.is_empty() {
         return Ok(Value::Null);
     }
-    serde_json::from_slice(&bytes)
-        .map_err(|error| Failure::new(format!("this is not JSON: {error}")))
+    serde_json::from_slice(&bytes).map_err(|error| Failure::new(format!("invalid JSON: {error}")))
 }
 
 /// Builds a new body, and removes the headers that described the old one.

@@ -43,7 +43,7 @@ impl Proxy {
             Failure::new(format!("cannot listen on {}: {error}", path.display()))
         };
         let listener = listen(path).map_err(|error| match error {
-            ListenerError::InUse { .. } => to_failure(&"another process listens there"),
+            ListenerError::InUse { .. } => to_failure(&"the socket is in use by another process"),
             other => Failure::new(other),
         })?;
         listener.set_nonblocking(true).map_err(|error| to_failure(&error))?;

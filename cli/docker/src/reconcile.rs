@@ -133,8 +133,9 @@ impl<'a> Reconciler<'a> {
             };
             if status.get_ref().rotator.as_ref().is_some_and(|rotator| rotator.is_loopback) {
                 self.session.warn(&format!(
-                    "secret {name} has a loopback address, which in a container is the container itself: in \
-                     rotator.toml, move it to rotator-host, set host to the containers' address, and rotate"
+                    "secret {name} has a loopback address, which containers cannot use to reach \
+                     the server. In rotator.toml, move that address to 'rotator-host' and set \
+                     'host' to an address that containers can reach, then rotate the secret"
                 ));
             }
         }
@@ -431,12 +432,13 @@ impl<'a> Reconciler<'a> {
         match applied.change {
             secrets::SecretChange::Unchanged => {}
             secrets::SecretChange::Kept => self.session.warn(&format!(
-                "secret {name} keeps version {version}, which has another value than its file; the file counts again \
-                 when it changes"
+                "secret {name} keeps version {version}, which differs from its file; the secret \
+                 is updated only when you edit the file"
             )),
             secrets::SecretChange::Rotated if !self.facts.knows_origins => self.session.warn(&format!(
-                "secret {name} has its file's value now, because a manager older than 0.3 cannot tell whether the file \
-                 has changed; if that has undone a rotation, find its version with 'keyhole secret history {name}', and roll back"
+                "secret {name} was updated from its file, because a manager older than 0.3 cannot \
+                 detect whether the file was edited. If this undid a rotation, find the version \
+                 with 'keyhole secret history {name}' and roll back"
             )),
             _ => self.session.hint(&format!("Secret {applied}")),
         }

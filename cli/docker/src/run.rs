@@ -63,7 +63,8 @@ impl RunSecrets {
         };
         if grant.pinned.is_some() {
             return Err(invalid(
-                &"version= needs a service of your own: create one, and mount its volume",
+                &"version= is not supported here: pin the version with 'keyhole service \
+                     create', and mount that service's volume",
             ));
         }
 

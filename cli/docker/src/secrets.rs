@@ -145,7 +145,7 @@ async fn create(session: &DockerSession, body: Body) -> Result<Response, Failure
         return Ok(dry_run.create("secrets", &spec));
     }
     let value =
-        value.ok_or_else(|| refused(&format!("secret {name} has no value: give it in Data")))?;
+        value.ok_or_else(|| refused(&format!("secret {name} has no value: set the Data field")))?;
     let created = Reconciler::connect(session).await?.create_secret(&name, labels, &value).await?;
     Ok(json_response(StatusCode::CREATED, &json!({"ID": created.id})))
 }
@@ -160,7 +160,7 @@ async fn update(session: &DockerSession, secret: &str, body: Body) -> Result<Res
     let old = find(&mut reconciler.manager, secret, accepts_short_ids).await?;
     if ![old.name.as_str(), ""].contains(&text(&spec["Name"])) {
         return Err(refused(&format!(
-            "secret {} cannot get another name: create a new secret",
+            "secret {} cannot be renamed: create a new secret",
             old.name
         )));
     }
@@ -169,7 +169,8 @@ async fn update(session: &DockerSession, secret: &str, body: Body) -> Result<Res
         (owner, Some(value)) if !spec["Templating"].is_null() => {
             if matches!(owner, Owner::Stack(_)) && !super::plan::owns_secret(&owner, &old) {
                 return Err(refused(&format!(
-                    "secret {} was not made by this stack: choose another name, or write 'external: true' to use that one",
+                    "secret {} was not created by this stack: choose another name, or set \
+                     'external: true' to use the existing secret",
                     old.name
                 )));
             }
@@ -229,7 +230,7 @@ fn parse_labels(spec: &Value) -> Result<BTreeMap<String, String>, Failure> {
     if !spec["Driver"].is_null() {
         let name = text(&spec["Name"]);
         return Err(refused(&format!(
-            "secret {name}: Keyhole has no Driver for secrets: leave 'driver' out"
+            "secret {name}: Keyhole does not support secret drivers: remove 'driver'"
         )));
     }
     let labels = spec["Labels"]
@@ -250,7 +251,7 @@ fn take_value(spec: &mut Value) -> Result<Option<SecretBytes>, Failure> {
     let text = text.replace('-', "+").replace('_', "/");
     let decoded = STANDARD.decode(text);
     // The library's error would reveal a byte of the value.
-    let mut bytes = decoded.map_err(|_| refused("Data is not in Base64"))?;
+    let mut bytes = decoded.map_err(|_| refused("the Data field is not valid Base64"))?;
     if bytes.is_empty() {
         return Ok(None);
     }
@@ -294,6 +295,9 @@ mod tests {
         assert_eq!(value("_wB2").unwrap().unwrap().as_slice(), b"\xff\0v");
         assert!(value("").unwrap().is_none());
         assert!(super::take_value(&mut json!({})).unwrap().is_none());
-        assert_eq!(value("hunter2!").unwrap_err().to_string(), "Data is not in Base64");
+        assert_eq!(
+            value("hunter2!").unwrap_err().to_string(),
+            "the Data field is not valid Base64"
+        );
     }
 }

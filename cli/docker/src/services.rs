@@ -190,8 +190,9 @@ async fn check_configs(session: &DockerSession, spec: &Value) -> Result<(), Fail
         };
         if references_secret(&config["Spec"]) {
             return Err(refused(&format!(
-                "config {} is a template that asks the Swarm for a secret, but the Swarm has none of Keyhole's: move it from \
-                 'configs' to 'secrets', with its 'template_driver'",
+                "config {} is a template that uses a secret, but Swarm cannot read Keyhole's \
+                 secrets: move the template from 'configs' to 'secrets', with its \
+                 'template_driver'",
                 text(&config["Spec"]["Name"])
             )));
         }
@@ -218,15 +219,16 @@ fn warnings(name: &str, next: &SwarmSpec, old: Option<&SwarmSpec>) -> Vec<String
             || old.is_none_or(|old| spec::unsupported_constraints(&old.spec) != unsupported))
     {
         warnings.push(format!(
-            "Keyhole knows the host names of the Swarm's nodes, but not {}: each of its nodes can get the secrets of \
-             {name}. Limit them with 'keyhole service update {name} --constraint-add node.labels.KEY==VALUE'",
+            "Keyhole enforces only Swarm's host name constraints, not {}, so any node can read \
+             the secrets of {name}. Restrict the service with 'keyhole service update {name} \
+             --constraint-add node.labels.KEY==VALUE'",
             unsupported.join(" and ")
         ));
     }
     if secrets_changed && next.spec["UpdateConfig"]["FailureAction"] == "rollback" {
         warnings.push(format!(
-            "If the Swarm rolls {name} back by itself, containers that start then may still get the new secrets. In \
-             that case, type 'keyhole docker service update --force {name}'"
+            "If Swarm rolls {name} back automatically, the restarted containers may still get the \
+             new secrets. In that case, run 'keyhole docker service update --force {name}'"
         ));
     }
     warnings

@@ -158,9 +158,8 @@ fn file(secret: &Value) -> Result<WantedFile, Failure> {
     let name = text(&secret["SecretName"]);
     let id = |key: &str| {
         let id = text(&file[key]);
-        let message = format!(
-            "secret {name}: {key} {id:?} is not a number: give the number of the user or group"
-        );
+        let message =
+            format!("secret {name}: {key} {id:?} is not a number: use a numeric user or group ID");
         if id.is_empty() { Ok(0) } else { id.parse().map_err(|_| refused(&message)) }
     };
     // A decimal number: 256 is 0400.

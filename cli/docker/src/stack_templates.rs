@@ -32,8 +32,8 @@ impl StackTemplates {
                 let short = name.strip_prefix(&format!("{stack}_")).unwrap_or(name);
                 if inputs.iter().any(|input| input == target) && ![name, short].contains(&target) {
                     return Err(refused(&format!(
-                        "template {template}: {target:?} is a target, and Keyhole goes by the names of secrets: write \
-                         {{{{ secret {short:?} }}}}"
+                        "template {template}: {target:?} is a target, but Keyhole's templates \
+                         refer to secrets by name: write {{{{ secret {short:?} }}}}"
                     )));
                 }
             }

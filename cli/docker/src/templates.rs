@@ -29,7 +29,9 @@ pub(crate) async fn submit(
 ) -> Result<Option<String>, Failure> {
     let name = text(&spec["Name"]).to_owned();
     if text(&spec["Templating"]["Name"]) != "golang" {
-        return Err(refused(&format!("secret {name}: the only template_driver is golang")));
+        return Err(refused(&format!(
+            "secret {name}: the only supported template_driver is golang"
+        )));
     }
     let parsed = ParsedTemplate::parse(value.as_ref().map_or(&[], SecretBytes::as_slice));
     let parsed = parsed.map_err(|error| refused(&format!("template {name}, {error}")))?;
@@ -37,7 +39,7 @@ pub(crate) async fn submit(
     let text = match value {
         Some(text) => text,
         None if session.dry_run.is_some() => return Ok(None),
-        None => return Err(refused(&format!("secret {name} has no value: give it in Data"))),
+        None => return Err(refused(&format!("secret {name} has no value: set the Data field"))),
     };
     let template = SwarmTemplate { owner: spec::owner(spec), name, labels, inputs, text };
     let Owner::Stack(stack) = &template.owner else { return template.write(session).await };

@@ -32,7 +32,7 @@ pub(crate) struct DockerArgs {
 /// The command below `keyhole docker` that Docker does not have.
 #[derive(Debug, Subcommand)]
 pub(crate) enum DockerCommand {
-    /// Offer a socket like Docker's, with Keyhole's secrets, to other programs
+    /// Serve a Docker-compatible API socket that uses Keyhole's secrets
     #[command(after_help = "Examples:\n  \
         keyhole docker serve --socket /run/keyhole/docker.sock\n  \
         DOCKER_HOST=unix:///run/keyhole/docker.sock terraform apply")]

@@ -174,7 +174,10 @@ async fn refresh(
     let mut reconciler = Reconciler::for_project(session).await?;
     let Some(found) = reconciler.service(service).await? else { return Ok(()) };
     let wanted = ServiceRecord::from_service(&found).ok_or_else(|| {
-        Failure::new("Keyhole learns where their files are at the next 'keyhole docker compose up'")
+        Failure::new(
+            "the paths of their secret files are unknown until the next 'keyhole docker compose \
+             up'",
+        )
     })?;
     let owner = Owner::Project(text(&labels[PROJECT_LABEL]).to_owned());
 
@@ -188,7 +191,10 @@ async fn refresh(
             continue;
         }
         if !is_trusted_path(&path, labels) {
-            session.warn(&format!("secret {name} keeps its value, because the container was not made with the file {path}"));
+            session.warn(&format!(
+                "secret {name} was not updated, because the container was not created with the \
+                 file {path}"
+            ));
             continue;
         }
         // A pipe can be read only once.

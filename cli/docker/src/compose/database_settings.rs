@@ -20,7 +20,7 @@ pub(super) fn parse(
 ) -> Result<Database, String> {
     let service = settings
         .text("database")?
-        .ok_or_else(|| settings.error("database", "every and at need it"))?;
+        .ok_or_else(|| settings.error("database", "it is required with 'every' or 'at'"))?;
     let dialect =
         check_server(config, service).map_err(|reason| settings.error("database", reason))?;
     let every =
@@ -44,23 +44,30 @@ fn check_server(config: &Value, name: &str) -> Result<Dialect, &'static str> {
     let is_login = |secret: &Value| secret[KEY]["database"] == name;
     let secrets = config["secrets"].as_object().into_iter().flat_map(Map::values);
     if secrets.filter(|secret| is_login(secret)).count() > 1 {
-        return Err("another secret has the same database: let the services share one");
+        return Err(
+            "another secret already uses this database: share one secret between the services",
+        );
     }
     if items(&server["secrets"])
         .iter()
         .any(|used| is_login(&config["secrets"][text(&used["source"])]))
     {
         return Err(
-            "the database must start before this secret exists: remove it from the database's 'secrets'",
+            "the database must start before this secret exists: remove the secret from the \
+             database's 'secrets'",
         );
     }
     if !server["network_mode"].is_null() {
         return Err(
-            "the rotator cannot reach a service with network_mode: remove that, or use 'keyhole rotator add'",
+            "the rotator cannot reach a service with network_mode: remove that setting, or use \
+             'keyhole rotator add'",
         );
     }
     if server["environment"]["POSTGRES_HOST_AUTH_METHOD"] == "trust" {
-        return Err("with POSTGRES_HOST_AUTH_METHOD=trust, any password passes: remove that");
+        return Err(
+            "with POSTGRES_HOST_AUTH_METHOD=trust, the database accepts any password: remove that \
+             variable",
+        );
     }
     let variables = [&server["environment"], &server[KEY]["env"]]
         .into_iter()

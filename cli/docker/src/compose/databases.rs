@@ -65,7 +65,8 @@ impl ProjectModel {
                 database.set_up(session, text(&container["Id"])).await?;
             } else if stays_down && !has_credential(session, database).await? {
                 return Err(refused(&format!(
-                    "secret {} needs its database: run 'keyhole docker compose up -d {server}' first",
+                    "secret {} cannot be created until its database is running: run 'keyhole \
+                     docker compose up -d {server}' first",
                     database.secret
                 )));
             }

@@ -39,7 +39,7 @@ impl<'a> Settings<'a> {
         match self.value.get(key) {
             None => Ok(None),
             Some(Value::String(text)) if !text.is_empty() => Ok(Some(text)),
-            Some(_) => Err(self.error(key, "it must be a string that is not empty")),
+            Some(_) => Err(self.error(key, "it must be a non-empty string")),
         }
     }
 
@@ -57,7 +57,7 @@ impl<'a> Settings<'a> {
         match self.value.get(key) {
             None => Ok(false),
             Some(Value::Bool(true)) => Ok(true),
-            Some(_) => Err(self.error(key, "it must be true, or be left out")),
+            Some(_) => Err(self.error(key, "it must be true or omitted")),
         }
     }
 

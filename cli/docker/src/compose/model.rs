@@ -98,7 +98,8 @@ impl ProjectModel {
                 })
             } else {
                 Err(format!(
-                    "both it and {other} would be {name_in_keyhole} in Keyhole: rename one"
+                    "this service and {other} would both be named {name_in_keyhole} in Keyhole: \
+                     rename one of them"
                 ))
             };
             services
@@ -268,10 +269,8 @@ fn on_rotate(service: &Value, settings: &Settings<'_>) -> Result<Option<String>,
         Some(action) if label.is_none_or(|label| label.parse().ok() == Some(action)) => {
             Ok(Some(action.to_string()))
         }
-        Some(_) => Err(settings.error(
-            "on-rotate",
-            "the label keyhole.on-rotate says something else: remove the label",
-        )),
+        Some(_) => Err(settings
+            .error("on-rotate", "it conflicts with the label keyhole.on-rotate: remove the label")),
     }
 }
 
@@ -285,7 +284,8 @@ fn check_volumes_from(service: &Value, services: &Value) -> Result<(), String> {
         if items(&services[other]["secrets"]).iter().any(|secret| !listed_secrets.contains(secret))
         {
             return Err(format!(
-                "its own secrets would hide those from 'volumes_from: {other}': add these to its 'secrets'"
+                "its own secrets would hide those from 'volumes_from: {other}': list the secrets \
+                 of {other} under this service's 'secrets' too"
             ));
         }
     }
@@ -427,7 +427,7 @@ mod tests {
             json!({"name": "t", "file": "/t", "template_driver": "golang"});
         assert!(
             refusal(&config)
-                .starts_with("service web.1: secret token: only a stack can have template_driver")
+                .starts_with("service web.1: secret token: template_driver works only in a stack")
         );
         assert!(ProjectModel::from_config(&config).services["tools"].is_ok());
     }
@@ -445,11 +445,14 @@ mod tests {
     fn two_services_or_secrets_never_share_a_name() {
         let mut config = shop();
         config["services"]["web-1"] = config["services"]["web.1"].clone();
-        let error = "service web.1: both it and web-1 would be shop_web-1 in Keyhole: rename one";
+        let error = "service web.1: this service and web-1 would both be named shop_web-1 in Keyhole: rename one of them";
         assert_eq!(refusal(&config), error);
         let mut config = shop();
         config["secrets"]["npm"]["name"] = "shop_pw".into();
-        assert!(refusal(&config).ends_with("both it and npm have the name shop_pw: rename one"));
+        assert!(
+            refusal(&config)
+                .ends_with("this secret and npm are both named shop_pw: rename one of them")
+        );
     }
 
     /// What Docker Compose 2.26 prints for `0400`, `0644`, `"0440"` and `"0500"`, and a newer one for `0440`.

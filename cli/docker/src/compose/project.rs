@@ -282,7 +282,8 @@ pub(crate) async fn after_down(
     let used = remove_volumes(session, &volumes).await?;
     let mut reconciler = Reconciler::for_project(session).await.map_err(|failure| {
         Failure::new(format!(
-            "the project stays in Keyhole until you repeat this command: {failure}"
+            "cannot remove the project from Keyhole; fix this error and repeat the command: \
+             {failure}"
         ))
     })?;
     retire(&mut reconciler, &project, |service| {

@@ -147,7 +147,8 @@ impl ComposeResolver {
             }
         }
         Err(Failure::new(
-            "cannot tell which files Docker Compose reads for this project: name them with -f",
+            "cannot determine which files Docker Compose reads for this project: specify them \
+             with -f",
         ))
     }
 
@@ -250,7 +251,7 @@ pub(super) fn parse(text: &str) -> Result<Value, Failure> {
     // The library's error may quote the text, which has the containers' variables.
     let documents = YamlLoader::load_from_str(text).map_err(|error| {
         let line = error.marker().line();
-        Failure::new(format!("cannot read line {line} of what 'docker compose config' prints"))
+        Failure::new(format!("cannot parse line {line} of the output of 'docker compose config'"))
     })?;
     Ok(documents.into_iter().next().map_or(Value::Null, yaml_to_json))
 }

@@ -81,17 +81,19 @@ impl ValueSource {
     fn from_docker_keys(secret: &Value) -> Result<Self, &'static str> {
         if secret.get(extension::KEY).is_some() {
             return Err(
-                "x-keyhole needs 'external: true', so that plain Docker Compose refuses to start without it",
+                "x-keyhole needs 'external: true', so that plain Docker Compose refuses to start \
+                 without Keyhole",
             );
         }
         if !secret["driver"].is_null() {
             return Err(
-                "Keyhole has no driver for secrets: leave it out, and give the finished value",
+                "Keyhole does not support secret drivers: remove 'driver', and provide the value \
+                 with 'file' or 'environment'",
             );
         }
         if !secret["template_driver"].is_null() {
             return Err(
-                "only a stack can have template_driver, as under Docker: write 'external: true' and \
+                "template_driver works only in a stack, as in Docker: use 'external: true' and \
                  'x-keyhole: {template: TEXT}'",
             );
         }
@@ -106,14 +108,14 @@ impl ValueSource {
         let mut inputs = BTreeMap::new();
         let template = ParsedTemplate::parse(text.as_bytes()).map_err(|error| error.to_string())?;
         for input in template.inputs {
-            let name = listed_name(config, service, input.as_str())
-                .ok_or_else(|| format!("it needs {input}: add that to the service's 'secrets'"))?;
+            let name = listed_name(config, service, input.as_str()).ok_or_else(|| {
+                format!("the template uses {input}: add that secret to the service's 'secrets'")
+            })?;
             inputs.insert(input.to_string(), name);
         }
         if inputs.is_empty() {
-            return Err(
-                r#"it has no {{ secret "NAME" }}: write the template's text here"#.to_owned()
-            );
+            return Err(r#"it must be the template's text, with at least one {{ secret "NAME" }}"#
+                .to_owned());
         }
         Ok(Self::Template { text: text.to_owned(), inputs })
     }
@@ -135,7 +137,9 @@ fn check_unique_name(config: &Value, key: &str) -> Result<(), String> {
                 .iter()
                 .any(|key| definition[key] != secret[key])
         {
-            return Err(format!("both it and {other} have the name {name}: rename one"));
+            return Err(format!(
+                "this secret and {other} are both named {name}: rename one of them"
+            ));
         }
     }
     Ok(())

@@ -44,7 +44,7 @@ async fn read_variable(
         None => resolver.variable(variable).await?.map(String::into_bytes),
     };
     let mut value = value.ok_or_else(|| {
-        to_failure(&"it is not set: set it, or add it to the file .env of the main project")
+        to_failure(&"it is not set: set it, or add it to the main project's .env file")
     })?;
     // Check only the upper limit here. Planning decides whether a value may be empty.
     if !value.is_empty() {
@@ -56,7 +56,11 @@ async fn read_variable(
 pub(super) fn read_file(name: &str, path: &str) -> Result<SecretBytes, Failure> {
     let file = File::open(path).map_err(|error| read_error(name, path, &error))?;
     if file.metadata().is_ok_and(|metadata| metadata.is_dir()) {
-        return Err(read_error(name, path, &"it is a folder: make a secret of each file in it"));
+        return Err(read_error(
+            name,
+            path,
+            &"it is a directory: define a separate secret for each file in it",
+        ));
     }
     read_value(file.as_fd()).map_err(|error| read_error(name, path, &error))
 }

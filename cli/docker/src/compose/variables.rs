@@ -41,7 +41,8 @@ pub(super) fn environment(
         let with_context = |reason: String| format!("{path}: {reason}");
         if !service["environment"][name].is_null() {
             return Err(with_context(
-                "'environment' or 'env_file' sets it too: remove it there".to_owned(),
+                "the variable is also set by 'environment' or 'env_file': remove it there"
+                    .to_owned(),
             ));
         }
         let (key, field) = if source.is_object() {
@@ -76,7 +77,7 @@ fn file_for(
         return Ok(use_for_variable(same));
     }
     let (listed, _) = files.iter().find(|(file, _)| file.secret == secret).ok_or(UNLISTED)?;
-    let location = FileTarget::for_variable(name).map_err(|_| "this is not a valid name")?;
+    let location = FileTarget::for_variable(name).map_err(|_| "invalid variable name")?;
     let mut file = WantedFile::new(secret.to_owned(), location.target.to_string(), listed.access);
     file.field = field.map(str::to_owned);
     file.reads.clone_from(&listed.reads);

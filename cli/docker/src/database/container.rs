@@ -61,7 +61,7 @@ impl DatabaseContainer<'_> {
         let output = self.run(r#"printf '%s\n' "$user" "$dbname" "$port""#, "").await?;
         match String::from_utf8_lossy(&output.stdout).lines().collect::<Vec<_>>()[..] {
             [_, "", _] => Err(Failure::new(format!(
-                "service {service} names no database: set MARIADB_DATABASE"
+                "service {service} does not specify a database: set MARIADB_DATABASE"
             ))),
             [user, dbname, port] => {
                 let port = port.parse().map_err(|_| {
@@ -104,7 +104,8 @@ impl DatabaseContainer<'_> {
             sleep(POLL_INTERVAL).await;
         }
         Err(Failure::new(format!(
-            "service {service} does not answer at {address}: check its logs and the firewall; for another port, set PGPORT or MYSQL_TCP_PORT"
+            "service {service} is unreachable at {address}: check its logs and the firewall; for \
+             another port, set PGPORT or MYSQL_TCP_PORT"
         )))
     }
 
@@ -128,8 +129,9 @@ impl DatabaseContainer<'_> {
             Dialect::Mysql => "MARIADB_ROOT_PASSWORD",
         };
         Failure::new(format!(
-            "the administrator cannot log in to service {service}, so no role was changed ({}). An existing volume keeps the \
-             login of its first start: make {variables} match it, run 'docker compose stop {service}', and repeat this command",
+            "the administrator cannot log in to service {service}, so no role was changed ({}). \
+             An existing volume keeps the credentials from its first start: set {variables} to \
+             match them, run 'docker compose stop {service}', and repeat this command",
             error_line(output)
         ))
     }

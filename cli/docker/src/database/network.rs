@@ -35,7 +35,10 @@ impl PrivateNetwork {
         let bridge = format!("kh-{}", digest(secret.as_str()));
         let subnet = match engine.get(&format!("/networks/{name}")).await? {
             Some(network) => subnet(&network).ok_or_else(|| {
-                Failure::new(format!("Keyhole has not created the network {name}: remove it"))
+                Failure::new(format!(
+                    "network {name} already exists and was not created by Keyhole: remove it with \
+                     'docker network rm {name}'"
+                ))
             })?,
             None => create(engine, &name, &bridge).await?,
         };
@@ -85,7 +88,7 @@ async fn create(engine: &DockerEngine, name: &str, bridge: &str) -> Result<Ipv4A
         .map(|number| Ipv4Addr::from_bits(FIRST_SUBNET.to_bits() + 4 * (number % SUBNETS)))
         .find(|subnet| !used_subnets.contains(subnet))
         .ok_or_else(|| {
-            Failure::new("no address is free for its network: run 'docker network prune'")
+            Failure::new("no subnet is free for the rotator's network: run 'docker network prune'")
         })?;
     let request = json!({
         "Name": name,

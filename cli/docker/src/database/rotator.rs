@@ -39,7 +39,8 @@ impl LocalRotator {
         let has_files = fs::exists(CONFIG_FILE).unwrap_or(true) || directory().exists();
         if has_files && read_all()?.secrets.contains_key(secret) && !path(secret).exists() {
             return Err(Failure::new(format!(
-                "{CONFIG_FILE} has a section for it: remove the section, or choose another name"
+                "{CONFIG_FILE} already has a section for this secret: remove the section, or \
+                 choose another name"
             )));
         }
         Ok(())
@@ -155,7 +156,8 @@ async fn wait_for_version(
             let reason =
                 if latest.problem.is_empty() { "it reports no problem" } else { &latest.problem };
             return Err(Failure::new(format!(
-                "the rotator has created no credential ({reason}): see 'journalctl -u {UNIT}'"
+                "timed out waiting for the rotator to create a credential ({reason}): see \
+                 'journalctl -u {UNIT}'"
             )));
         }
         sleep(POLL_INTERVAL).await;

@@ -40,8 +40,8 @@ pub(super) fn merge(
             }
             (Some(_), Some(replacement)) => merged.grants.push(replacement.clone()),
             (Some(_), None) => merged.warnings.push(format!(
-                "service {service} does not get secret {}, because an operator has revoked it; to grant it again, \
-                 type 'keyhole service update {service} --secret-add {}'",
+                "service {service} does not get secret {}, because an operator has revoked it; to \
+                 grant it again, run 'keyhole service update {service} --secret-add {}'",
                 file.secret,
                 grant_option(file)
             )),
@@ -75,7 +75,7 @@ pub(super) fn merge(
             && !merged.grants.iter().any(|kept| to_wanted_file(kept).same_source(grant))
         {
             merged.warnings.push(format!(
-                "service {service} gets another secret at {}, in place of an operator's grant of {}",
+                "service {service}: a different secret at {} replaces an operator's grant of {}",
                 grant.target, grant.secret_name
             ));
         }
@@ -152,8 +152,9 @@ fn access_warning(
     let reads =
         if grant.reads.is_empty() { String::new() } else { format!(",reads={}", grant.reads) };
     format!(
-        "service {service} keeps {} with owner {uid}:{gid} and mode {mode:04o}, but Docker would give it others; to \
-         take Docker's, type 'keyhole service update {service} --secret-rm {} --secret-add {}{pinned}{reads}'",
+        "service {service} keeps {} with owner {uid}:{gid} and mode {mode:04o}, which differ from \
+         Docker's settings; to apply Docker's settings, run 'keyhole service update {service} \
+         --secret-rm {} --secret-add {}{pinned}{reads}'",
         file.target,
         grant.secret_name,
         grant_option(file)

@@ -86,7 +86,11 @@ fn check_wanted(service: &WantedService, facts: &ClusterFacts) -> Result<(), Pla
         // An older manager would ignore the field, and deliver the whole secret.
         let has_options = file.field.is_some() || file.reads.is_some();
         if has_options && facts.level < min_level::FIELD_GRANTS && !facts.is_read_only {
-            return refuse("field and reads need cluster level 2; raise it with 'keyhole cluster update --level 2'".to_owned());
+            return refuse(
+                "'field' and 'reads' need cluster level 2; raise it with 'keyhole cluster update \
+                 --level 2'"
+                    .to_owned(),
+            );
         }
         if let Err(error) = keyhole_domain::FileMode::new(file.access.mode) {
             return refuse(format!("secret {}: {error}", file.secret));
@@ -116,8 +120,9 @@ fn check_machine(service: &v1::ServiceInfo, facts: &ClusterFacts) -> Result<(), 
             && !parsed.admits(&node, facts.level)
         {
             return Err(PlanRefusal(format!(
-                "service {0} gets no secrets on {hostname}, because of its constraint {constraint}: run it elsewhere, or type \
-                 \"keyhole service update {0} --constraint-rm '{constraint}'\"",
+                "service {0} gets no secrets on {hostname}, because of its constraint \
+                 {constraint}: start it on another machine, or run \"keyhole service update {0} \
+                 --constraint-rm '{constraint}'\"",
                 service.name
             )));
         }
@@ -157,7 +162,7 @@ fn check_owner(
     }
     let ownership = match actual_owner {
         Some(other) => format!("belongs to {other}"),
-        None => "was not made by 'keyhole docker'".to_owned(),
+        None => "was not created by 'keyhole docker'".to_owned(),
     };
     Err(PlanRefusal(format!(
         "Keyhole's service {name} {ownership}: choose another name, or remove it with 'keyhole service rm {name}'"
@@ -173,20 +178,21 @@ fn create(
     if let Owner::Project(project) = owner {
         let unrestricted_warning = |reason: &str| {
             PlanStep::Warn(format!(
-                "each node can get the secrets of project {project}, because {reason}"
+                "any node can read the secrets of project {project}, because {reason}"
             ))
         };
         service.wanted.constraints.clear();
         if facts.level < min_level::HOSTNAME_LISTS {
             steps.push(unrestricted_warning(
-                "a limit to its machines needs cluster level 2; raise it with 'keyhole cluster update --level 2'",
+                "restricting them to the project's machines needs cluster level 2; raise it with \
+                 'keyhole cluster update --level 2'",
             ));
         } else if let Some(node) = &facts.machine.node {
             service.wanted.constraints.push(format!("{MACHINES_PREFIX}{node}"));
         } else {
             steps.push(unrestricted_warning(&format!(
-                "no node has the engine's host name {}; limit its services with 'keyhole service update SERVICE \
-                 --constraint-add node.hostname==NAME'",
+                "no node has the engine's host name {}; restrict the project's services with \
+                 'keyhole service update SERVICE --constraint-add node.hostname==NAME'",
                 facts.machine.name
             )));
         }
@@ -327,7 +333,8 @@ fn retire(
         }
         if !was_retired {
             steps.push(PlanStep::Warn(format!(
-                "service {0} stays in Keyhole with what an operator has set; 'keyhole service rm {0}' removes it",
+                "service {0} stays in Keyhole, because an operator has changed its settings; \
+                 remove it with 'keyhole service rm {0}'",
                 found.name
             )));
         }
@@ -383,7 +390,7 @@ pub(crate) fn release_secret(service: &v1::ServiceInfo, secret: &str) -> Vec<Pla
         if grant.pinned != 0 {
             let name = &service.name;
             steps.push(PlanStep::Warn(format!(
-                "the pin of service {name} goes with secret {secret}"
+                "removing secret {secret} also removes its version pin in service {name}"
             )));
         }
         let is_modified = record.files.iter().any(|file| {

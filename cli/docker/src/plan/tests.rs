@@ -318,7 +318,10 @@ fn an_operators_owner_and_mode_outlive_the_secret() {
     let steps = release_secret(&keyhole.facts.services["shop_web"], "pw");
     steps.into_iter().for_each(|change| keyhole.apply(change));
     assert_eq!(keyhole.grants(), [""; 0]);
-    assert_eq!(keyhole.warnings.last().unwrap(), "the pin of service shop_web goes with secret pw");
+    assert_eq!(
+        keyhole.warnings.last().unwrap(),
+        "removing secret pw also removes its version pin in service shop_web"
+    );
     keyhole.facts.secrets.clear();
     keyhole.run(&up(&["pw"]));
     assert_eq!(keyhole.grants(), ["pw=pw 33 400"]);
