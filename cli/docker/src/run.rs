@@ -46,6 +46,12 @@ impl RunSecrets {
 
     /// Parses the value of one `--secret`, and adds its file and variable.
     fn add(&mut self, option: &str) -> Result<(), Failure> {
+        if option.split(',').filter(|field| !field.is_empty() && !field.contains('=')).count() > 1 {
+            return Err(Failure::usage(
+                "--secret takes one secret, as NAME[,KEY=VALUE]...; for several secrets, use \
+                 '--secret A --secret B'",
+            ));
+        }
         let mut kind = "mount";
         let mut target = None;
         let mut fields = Vec::new();
@@ -54,6 +60,11 @@ impl RunSecrets {
                 Some(("type", value)) => kind = value,
                 Some(("target", value)) => target = Some(value),
                 Some(_) => fields.push(field.to_owned()),
+                None if field.contains(':') => {
+                    return Err(Failure::usage(
+                        "--secret does not accept NAME:PATH; use '--secret NAME,target=PATH'",
+                    ));
+                }
                 None => fields.push(format!("source={field}")),
             }
         }
@@ -171,5 +182,21 @@ pub(crate) async fn clean_up(session: &DockerSession) {
         && session.manager().await.is_ok()
     {
         session.warn_if_failed(retire_unused(session, &PROJECT.to_owned(), &[]).await);
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn syntax_errors_show_the_right_form() {
+        for (option, advice) in
+            [("db,db2", "--secret A --secret B"), ("db:/etc/pw", "NAME,target=PATH")]
+        {
+            let error = RunSecrets::default().add(option).unwrap_err().to_string();
+            assert!(error.contains(advice), "{error}");
+        }
+        assert!(RunSecrets::default().add("db,mode=0400").is_ok());
     }
 }

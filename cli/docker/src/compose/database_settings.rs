@@ -21,8 +21,10 @@ pub(super) fn parse(
     let service = settings
         .text("database")?
         .ok_or_else(|| settings.error("database", "it is required with 'every' or 'at'"))?;
-    let dialect =
-        check_server(config, service).map_err(|reason| settings.error("database", reason))?;
+    let server =
+        find_service(config, service).map_err(|reason| settings.error("database", &reason))?;
+    let dialect = check_server(config, service, server)
+        .map_err(|reason| settings.error("database", reason))?;
     let every =
         settings.parsed::<humantime::Duration>("every")?.map_or(DEFAULT_INTERVAL, Duration::from);
     let at = settings.text("at")?;
@@ -38,9 +40,18 @@ pub(super) fn parse(
     })
 }
 
+/// The error omits `name`, which could be a connection URL with a password.
+fn find_service<'a>(config: &'a Value, name: &str) -> Result<&'a Value, String> {
+    let services = &config["services"];
+    services.get(name).ok_or_else(|| {
+        let names: Vec<&str> =
+            services.as_object().into_iter().flat_map(Map::keys).map(String::as_str).collect();
+        format!("no such service; this project's services are: {}", names.join(", "))
+    })
+}
+
 /// Checks that the rotator can manage the database service `name`, and returns its SQL dialect.
-fn check_server(config: &Value, name: &str) -> Result<Dialect, &'static str> {
-    let server = config["services"].get(name).ok_or("it must name a service of this project")?;
+fn check_server(config: &Value, name: &str, server: &Value) -> Result<Dialect, &'static str> {
     let is_login = |secret: &Value| secret[KEY]["database"] == name;
     let secrets = config["secrets"].as_object().into_iter().flat_map(Map::values);
     if secrets.filter(|secret| is_login(secret)).count() > 1 {
@@ -83,5 +94,20 @@ fn dialect(hint: &str) -> Option<Dialect> {
         "postgres" => Some(Dialect::Postgres),
         "mariadb" | "mysql" => Some(Dialect::Mysql),
         _ => None,
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_misspelt_database_lists_the_services() {
+        let config = serde_json::json!({"services": {"db": {}, "web": {}}});
+        assert!(find_service(&config, "db").is_ok());
+        assert_eq!(
+            find_service(&config, "bd").unwrap_err(),
+            "no such service; this project's services are: db, web"
+        );
     }
 }

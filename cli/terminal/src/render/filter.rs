@@ -26,8 +26,9 @@ impl FromStr for Filter {
     type Err = String;
 
     fn from_str(text: &str) -> Result<Self, String> {
-        let (key, value) =
-            text.split_once('=').ok_or("a filter must be key=value, for example name=db")?;
+        let (key, value) = text.split_once('=').ok_or_else(|| {
+            single_dash_advice(text).unwrap_or("a filter must be key=value, for example name=db")
+        })?;
         let key = key.trim().to_ascii_lowercase();
         let value = value.trim().to_owned();
         let is_label = key == "label" || key == "node.label";
@@ -44,6 +45,15 @@ impl FromStr for Filter {
     }
 }
 
+/// Vault's long options have one dash, and clap reads `-format=json` as `-f ormat=json`.
+fn single_dash_advice(key: &str) -> Option<&'static str> {
+    match key {
+        "ormat" => Some("-format needs two dashes, as in '--format json'"),
+        "ilter" => Some("-filter needs two dashes, as in '--filter name=db'"),
+        _ => None,
+    }
+}
+
 /// The properties of an object that filters compare.
 pub struct FilterSubject<'a> {
     pub id: &'a str,
@@ -57,14 +67,13 @@ pub struct FilterSubject<'a> {
 impl Filter {
     /// Refuses a filter whose key the listed objects do not have.
     pub fn check(filters: &[Self], valid_keys: &[&str]) -> Result<(), String> {
-        match filters.iter().find(|f| !valid_keys.contains(&f.key.as_str())) {
-            None => Ok(()),
-            Some(filter) => Err(format!(
-                "invalid filter '{}'; valid filters are {}",
-                filter.key,
-                valid_keys.join(", ")
-            )),
+        let Some(filter) = filters.iter().find(|f| !valid_keys.contains(&f.key.as_str())) else {
+            return Ok(());
+        };
+        if let Some(advice) = single_dash_advice(&filter.key) {
+            return Err(advice.to_owned());
         }
+        Err(format!("invalid filter '{}'; valid filters are {}", filter.key, valid_keys.join(", ")))
     }
 
     /// Refuses a filter with this key that matches none of the values that the key can have.
@@ -205,6 +214,13 @@ mod tests {
     fn filters_with_the_same_key_are_alternatives() {
         assert!(admits(&["node=beta", "node=ALPHA"]));
         assert!(!admits(&["node=beta"]));
+    }
+
+    #[test]
+    fn long_options_with_one_dash_show_the_right_form() {
+        let filters = ["ormat=json".parse().unwrap()];
+        assert!(Filter::check(&filters, &["name"]).unwrap_err().contains("'--format json'"));
+        assert!("ilter".parse::<Filter>().unwrap_err().contains("'--filter name=db'"));
     }
 
     #[test]
