@@ -20,7 +20,7 @@ pub(crate) const EXAMPLES: &str = "Examples:\n  \
 /// Arguments of `keyhole launcher`.
 #[derive(Debug, Args)]
 pub(crate) struct LauncherArgs {
-    /// Directory for the file keyhole-launch
+    /// Directory to write keyhole-launch to
     directory: PathBuf,
 }
 
@@ -29,7 +29,7 @@ impl LauncherArgs {
         let path = self.directory.join(PROGRAM);
         self.write(&path).map_err(|error| {
             Failure::new(format!(
-                "cannot write {}: {}; name a writable directory",
+                "cannot write {}: {}; choose a writable directory",
                 path.display(),
                 error.kind()
             ))

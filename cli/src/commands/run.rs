@@ -42,19 +42,19 @@ pub(crate) struct RunArgs {
     /// Service of the task, by name or id
     #[arg(long, value_name = "SERVICE")]
     service: String,
-    /// User to run as, a number; without supplementary groups
+    /// Run as this numeric user id, without supplementary groups
     #[arg(long, value_parser = clap::value_parser!(u32).range(..i64::from(u32::MAX)))]
     uid: Option<u32>,
-    /// Group to run as, a number [default: the same as --uid]
+    /// Run as this numeric group id [default: the same as --uid]
     #[arg(long, value_parser = clap::value_parser!(u32).range(..i64::from(u32::MAX)))]
     gid: Option<u32>,
     /// Time to wait for the task's files
     #[arg(long, value_name = "TIME", value_parser = humantime::parse_duration, default_value = DEFAULT_WAIT)]
     wait: Duration,
-    /// Set a variable to the content of this file of the task, without trailing newlines
+    /// Set a variable from one of the task's secret files, without trailing newlines
     #[arg(long, value_name = "NAME=FILE")]
     env: Vec<String>,
-    /// Set variables from this file of the task, which has lines of NAME=VALUE
+    /// Set variables from a secret file that has NAME=VALUE lines
     #[arg(long, value_name = "TARGET")]
     env_file: Vec<String>,
     /// Command and its arguments

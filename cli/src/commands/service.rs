@@ -27,14 +27,14 @@ pub(crate) enum ServiceCommand {
         keyhole service create proxy --secret tls_key --on-rotate signal:HUP\n  \
         keyhole service create old --secret source=db_password,version=3     # stays at version 3")]
     Create(change::ServiceCreateArgs),
-    /// Change a service; its running tasks see it at once
+    /// Change a service; running tasks get the change immediately
     #[command(after_help = "Examples:\n  \
         keyhole service update web --secret-add source=api_key,mode=0400\n  \
         keyhole service update web --secret-rm api_key\n  \
         keyhole service update web --constraint-add node.hostname!=test1\n  \
         keyhole service update web --label-add tier=front --label-rm old")]
     Update(change::ServiceUpdateArgs),
-    /// Make services match a file: all of them, or none
+    /// Create and update services from a file, atomically
     #[command(after_help = "Examples:\n  \
         keyhole service apply -f services.toml --dry-run\n  \
         keyhole service apply -f services.toml --prune")]
@@ -77,7 +77,7 @@ pub(crate) enum ServiceCommand {
 pub(crate) struct ServicePsArgs {
     #[command(flatten)]
     options: PsOptions,
-    /// Names, ids or beginnings of ids
+    /// Names, ids or id prefixes
     #[arg(required = true, value_name = "SERVICE")]
     services: Vec<String>,
 }
@@ -85,7 +85,7 @@ pub(crate) struct ServicePsArgs {
 /// Arguments of `keyhole service rm`.
 #[derive(Debug, Args)]
 pub(crate) struct ServiceRmArgs {
-    /// Do not ask first when running tasks lose their files
+    /// Do not ask for confirmation if running tasks would lose their files
     #[arg(short, long)]
     force: bool,
     /// Names or ids; the first 12 characters of an id are enough

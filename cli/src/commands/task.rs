@@ -21,7 +21,7 @@ pub(crate) const DEFAULT_WAIT: &str = "10s";
 /// The commands below `keyhole task`.
 #[derive(Debug, Subcommand)]
 pub(crate) enum TaskCommand {
-    /// Make a cgroup a task of a service
+    /// Register a cgroup as a task of a service
     #[command(after_help = "Examples:\n  \
         keyhole task add --service web --pid $(pidof -s nginx)\n  \
         keyhole task add --service web --cgroup /sys/fs/cgroup/system.slice/nginx.service")]
@@ -34,7 +34,7 @@ pub(crate) enum TaskCommand {
         keyhole task ls -q -f service=web", &COLUMNS)
     )]
     Ls(TaskLsArgs),
-    /// End tasks; their processes continue without their secrets
+    /// Remove tasks; their processes keep running without their secrets
     #[command(
         visible_alias = "remove",
         after_help = "Examples:\n  keyhole task rm $(keyhole task ls -q -f service=web)"
@@ -75,7 +75,7 @@ struct ProcessSelection {
 pub(crate) struct TaskLsArgs {
     #[command(flatten)]
     list: ListOptions,
-    /// Print whole ids
+    /// Do not truncate ids
     #[arg(long)]
     no_trunc: bool,
 }

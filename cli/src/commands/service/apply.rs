@@ -25,7 +25,7 @@ pub(crate) struct ServiceApplyArgs {
     /// File with the services, or - for standard input
     #[arg(short, long, value_name = "FILE")]
     file: PathBuf,
-    /// Remove the services that this file has made, and no longer has; the file needs a name
+    /// Remove services that this file created but no longer lists; the file must set 'name'
     #[arg(long)]
     prune: bool,
     /// Do not ask before pruning a service with running tasks
@@ -105,7 +105,7 @@ impl ServiceApplyArgs {
             .map_err(|error| Failure::new(format!("cannot read {name}: {error}")))?;
         if len > MAX_FILE_BYTES {
             return Err(Failure::new(format!(
-                "{name} has more than {} MiB; split it",
+                "{name} is larger than {} MiB; split it",
                 MAX_FILE_BYTES >> 20
             )));
         }

@@ -37,25 +37,26 @@ pub(crate) struct ServiceCreateArgs {
     /// Name of the service; --name does the same
     #[arg(required_unless_present = "name", conflicts_with = "name")]
     service: Option<String>,
-    /// Name of the service, as Docker writes it
+    /// Name of the service, in Docker's syntax
     #[arg(long)]
     name: Option<String>,
     /// Grant a secret: NAME, or source=,target=,uid=,gid=,mode=[,field=,version=N,reads=]
-    #[arg(long, value_name = "SPEC", long_help = format!("A secret for its tasks: {SPEC_HELP}\n\n\
-        target is below /run/secrets and the source's name by default; uid and gid are numbers and 0 by default;\n\
-        mode is octal and 0444 by default; version pins the grant to one version;\n\
+    #[arg(long, value_name = "SPEC", long_help = format!("Grant a secret: {SPEC_HELP}\n\n\
+        target is a path below /run/secrets (default: the source's name);\n\
+        uid and gid are numbers (default: 0);\n\
+        mode is octal (default: 0444); version pins the grant to one version;\n\
         reads says how programs use the file: once (the default), ignore-forks or each-use"))]
     secret: Vec<String>,
     /// Allow only nodes with this node.id, node.hostname or node.labels.KEY (== or !=)
     #[arg(long, value_name = "EXPR")]
     constraint: Vec<String>,
-    /// Allow only the pods of this service account; * stands for any text
+    /// Allow only the pods of this service account; * is a wildcard
     #[arg(long, value_name = "NAMESPACE/ACCOUNT")]
     pods: Vec<PodPattern>,
     /// Add a label
     #[arg(short, long = "label", value_name = "KEY[=VALUE]")]
     label: Vec<Label>,
-    /// Tell programs of new versions: signal:HUP, reload for units, or restart
+    /// Notify programs of new versions: signal:HUP, reload for units, or restart
     #[arg(long, value_name = "HOW", value_parser = on_rotate)]
     on_rotate: Option<OnRotateChoice>,
     #[command(flatten)]
@@ -70,7 +71,7 @@ pub(crate) struct ServiceUpdateArgs {
     /// Grant a secret: NAME, or source=,target=,uid=,gid=,mode=[,field=,version=N,reads=]
     #[arg(long, value_name = "SPEC")]
     secret_add: Vec<String>,
-    /// Revoke a secret, by name, id or target; before any --secret-add
+    /// Revoke a secret, by name, id or target; applied before --secret-add
     #[arg(long, value_name = "SECRET|TARGET")]
     secret_rm: Vec<String>,
     /// Add a constraint
@@ -82,7 +83,7 @@ pub(crate) struct ServiceUpdateArgs {
     /// Allow the pods of a service account
     #[arg(long, value_name = "NAMESPACE/ACCOUNT")]
     pods_add: Vec<PodPattern>,
-    /// Take the service from the pods of a service account
+    /// Stop allowing the pods of a service account
     #[arg(long, value_name = "NAMESPACE/ACCOUNT")]
     pods_rm: Vec<PodPattern>,
     /// Add or replace a label
@@ -91,7 +92,7 @@ pub(crate) struct ServiceUpdateArgs {
     /// Remove a label
     #[arg(long, value_name = "KEY")]
     label_rm: Vec<String>,
-    /// Tell programs of new versions: signal:HUP, reload for units, restart, or none
+    /// Notify programs of new versions: signal:HUP, reload for units, restart, or none
     #[arg(long, value_name = "HOW", value_parser = on_rotate)]
     on_rotate: Option<OnRotateChoice>,
     #[command(flatten)]
@@ -354,7 +355,8 @@ async fn verify_reads_stored(
         return Ok(());
     }
     Err(Failure::new(
-        "the change is made without reads=, because this manager is older than 0.3; upgrade the managers, and set it again",
+        "the change was saved without reads=, because this manager is older than 0.3; upgrade the \
+         managers, and set it again",
     ))
 }
 

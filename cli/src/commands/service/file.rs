@@ -140,7 +140,8 @@ pub(super) fn write(
         owners.insert(labels.remove(SERVICE_FILE_LABEL));
         let Some(secrets) = grants.iter().map(grant_text).collect() else {
             return Err(format!(
-                "service {name} has a secret outside your scope; name the other services"
+                "service {name} has a secret outside your scope, so it cannot be exported; pass \
+                 the names of the other services"
             ));
         };
         let on_rotate = labels.remove(OnRotate::LABEL);

@@ -78,7 +78,7 @@ fn row(service: &v1::ServiceInfo, full_ids: bool, now: u64) -> Datum {
 pub(crate) struct ServiceInspectArgs {
     #[command(flatten)]
     options: InspectOptions,
-    /// Names, ids or beginnings of ids
+    /// Names, ids or id prefixes
     #[arg(required = true, value_name = "SERVICE")]
     services: Vec<String>,
 }
@@ -103,7 +103,7 @@ impl ServiceInspectArgs {
                 .is_none_or(|spec| spec.constraints.is_empty() && spec.pods.is_empty())
             {
                 console.warn(&format!(
-                    "service {} has no constraint: any node may run it and so get its secrets",
+                    "service {} has no constraint: any node may run it and read its secrets",
                     service.name
                 ));
             }
