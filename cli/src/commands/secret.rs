@@ -43,18 +43,21 @@ pub(crate) enum SecretCommand {
         keyhole secret create -l env=prod tls_key ./key.pem\n  \
         keyhole secret create --expires 2027-01-02 api_token ./token")]
     Create(SecretCreateArgs),
-    /// Replace the value of secrets; running tasks see it at their next open
+    /// Replace the value of existing secrets, also in running tasks
     #[command(after_help = "Examples:\n  \
         keyhole secret rotate db_password ./new_password\n  \
         openssl rand -base64 32 | keyhole secret rotate --trim-newline --wait db_password -\n  \
         keyhole secret rotate --canary db_password ./new_password   # in one task first\n  \
-        keyhole secret rotate tls_cert=cert.pem tls_key=key.pem     # both in one step")]
+        keyhole secret rotate tls_cert=cert.pem tls_key=key.pem     # both in one step\n\n\
+        Each rotation creates a new version, which tasks get when they next open the file. To \
+        skip unchanged values or create missing secrets, use 'keyhole secret apply'.")]
     Rotate(rotate::SecretRotateArgs),
-    /// Create secrets, or rotate those with another value
+    /// Create missing secrets, and rotate those whose value differs
     #[command(after_help = "Examples:\n  \
         keyhole secret apply db_password ./password\n  \
         keyhole secret apply -l env=prod tls_cert=cert.pem tls_key=key.pem\n\n\
-        It says what was done: created, rotated, new labels or unchanged.")]
+        Use this in scripts: unlike 'keyhole secret create' and 'keyhole secret rotate', it is \
+        safe to repeat. It prints the outcome: created, rotated, new labels or unchanged.")]
     Apply(apply::SecretApplyArgs),
     /// Create secrets from a .env file, Vault, AWS, Kubernetes or SOPS
     #[command(after_help = "Examples:\n  \
@@ -62,18 +65,21 @@ pub(crate) enum SecretCommand {
         keyhole secret import --prefix shop. --from vault path=secret/shop --dry-run\n  \
         keyhole secret import --from aws path=prod/shop region=eu-west-1\n  \
         keyhole secret import --from kubernetes namespace=shop\n  \
-        keyhole secret import --from sops path=secrets.yaml")]
+        keyhole secret import --from sops path=secrets.yaml\n\n\
+        This copies many values once. To keep syncing from an external store, see \
+        docs/STORES.md. To store a file as one secret, use 'keyhole secret apply'.")]
     Import(import::SecretImportArgs),
-    /// Make an earlier version current again, or decide a trial
+    /// Restore an earlier version, or promote or abort a canary
     #[command(after_help = "Examples:\n  \
         keyhole secret rollback db_password            # the previous version\n  \
         keyhole secret rollback db_password --to 3\n  \
         keyhole secret rollback site.crt=4 site.key=2  # both in one step")]
     Rollback(change::SecretRollbackArgs),
-    /// Change the labels of a secret, or free it from its store
+    /// Change a secret's labels, or stop syncing it from an external store
     #[command(after_help = "Examples:\n  \
         keyhole secret update --label-add env=prod --label-add owner=web db_password\n  \
-        keyhole secret update --label-rm owner db_password")]
+        keyhole secret update --label-rm owner db_password\n\n\
+        This never changes the value. To set a new value, use 'keyhole secret rotate'.")]
     Update(change::SecretUpdateArgs),
     /// List secrets
     #[command(
@@ -106,13 +112,17 @@ pub(crate) enum SecretCommand {
     /// List the services, nodes and operators that can get a secret
     #[command(after_help = keyhole_terminal::help::list("Examples:\n  \
         keyhole secret access db_password\n  \
-        keyhole secret access db_password --since 30d     # also services that have lost it", &query::ACCESS))]
+        keyhole secret access db_password --since 30d     # include revoked grants", &query::ACCESS))]
     Access(query::SecretAccessArgs),
     /// Show which task has which version of a secret
     #[command(after_help = keyhole_terminal::help::list("Examples:\n  \
         keyhole secret status db_password\n  \
         keyhole secret status -q -f state=outdated db_password   # ids of tasks with an old version\n\n\
-        States: current, outdated, unknown, behind, pending, unreachable, revoked. Only current is good news.", &status::COLUMNS))]
+        Use this to follow the rotation of one secret. For everything that needs attention, use \
+        'keyhole status'; for the managers and keys, 'keyhole cluster status'; for this \
+        machine's node, 'keyhole node status'.\n\n\
+        States: current, outdated, unknown, behind, pending, unreachable, revoked. Only current \
+        confirms that a task is up to date.", &status::COLUMNS))]
     Status(status::SecretStatusArgs),
 }
 

@@ -153,7 +153,7 @@ fn several_secrets_are_rotated_together_and_awaited() {
     assert_eq!(ran.out, "a: version 2\nb: version 2\n");
     assert_eq!(
         ran.err,
-        "keyhole: the change is made, but not delivered to gamma: no connection; they get it when they connect again\n"
+        "keyhole: the change was saved, but not delivered to gamma; offline nodes get it when they reconnect\n"
     );
     assert_eq!(ran.code, 1);
     assert_eq!(fake.requests()[..2], ["rotate a first", "rotate b second"]);
@@ -245,10 +245,10 @@ fn history_and_status_show_versions() {
     let ran = keyhole(&["secret", "status", "db10"]);
     assert_eq!(
         ran.out,
-        "TASK           SERVICE   NODE      VERSION   ENTITLED   STATE         LAST READ                                   USES\n\
-         xxxxxxxxxxxx   web       alpha     3         3          unknown       not known: the manager is too old to tell   ?\n\
-         yyyyyyyyyyyy   web       alpha     2         3          behind        version 1, 2 minutes ago: ja va, pid 7      1\n\
-         zzzzzzzzzzzz   web       alpha     -         3          unreachable   not known                                   ?\n"
+        "TASK           SERVICE   NODE      VERSION   ENTITLED   STATE         LAST READ                                         USES\n\
+         xxxxxxxxxxxx   web       alpha     3         3          unknown       unknown: the manager is too old to report reads   ?\n\
+         yyyyyyyyyyyy   web       alpha     2         3          behind        version 1, 2 minutes ago: ja va, pid 7            1\n\
+         zzzzzzzzzzzz   web       alpha     -         3          unreachable   unknown                                           ?\n"
     );
     assert_eq!(
         ran.err,
@@ -411,7 +411,7 @@ fn a_date_that_an_old_manager_does_not_keep_is_a_warning() {
     let path = file.path().to_str().unwrap();
     for command in ["create", "rotate", "apply"] {
         let ran = keyhole(&["secret", command, "--expires", "2024-01-01", "db", path]);
-        assert!(ran.err.contains("did not note when db expires"), "{}", ran.err);
+        assert!(ran.err.contains("did not record when db expires"), "{}", ran.err);
         assert_eq!(ran.code, 0);
         let ran = keyhole(&["secret", command, "--expires", "2023-11-14", "db", path]);
         assert_eq!(

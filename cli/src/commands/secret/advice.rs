@@ -24,7 +24,8 @@ pub(in crate::commands) fn lines(secret: &v1::SecretDelivery) -> Vec<String> {
     // A restart by hand would take down the replicas that a paused rollout protects.
     if !task.is_revoked && task.on_rotate.parse().is_ok_and(OnRotate::is_restart) {
         return vec![format!(
-            "Keyhole restarts the tasks of {service}, except jobs; before you restart one by hand, see 'keyhole status'."
+            "Keyhole restarts the tasks of {service}, except jobs. Check 'keyhole status' before \
+             you restart a task yourself."
         )];
     }
 
@@ -55,14 +56,19 @@ pub(in crate::commands) fn lines(secret: &v1::SecretDelivery) -> Vec<String> {
         outdated(task).all(|holder| !pattern.counts(hold_kind_from_proto(holder)))
     };
     if is_resolved_by(ReadPattern::IgnoreForks) {
-        lines.push("Only its children have the old version. Check in its log that it has accepted the new one.".to_owned());
+        lines.push(
+            "Only child processes have the old version. Check the program's log to confirm that \
+             it accepted the new version."
+                .to_owned(),
+        );
         lines.push(format!(
-            "If the children never use it: {}",
+            "If the children never use the secret: {}",
             set_reads_command(secret, task, ReadPattern::IgnoreForks)
         ));
     } else if reads.opens_repeatedly && is_resolved_by(ReadPattern::EachUse) {
         lines.push(format!(
-            "It opens the file repeatedly. A wrong reads= hides old versions, so only if it does so at each use: {}",
+            "The program opens the file repeatedly. Run this only if it rereads the file at each \
+             use, or old versions go unreported: {}",
             set_reads_command(secret, task, ReadPattern::EachUse)
         ));
     }
@@ -95,7 +101,7 @@ fn set_reads_command(
     let source = if task.template.is_empty() { &secret.name } else { &task.template };
     // Older managers do not report the target, and a template may be outside the caller's scope.
     if task.target.is_empty() || source.parse::<SecretName>().is_err() {
-        return format!("give its grant reads={reads}");
+        return format!("set reads={reads} on its grant");
     }
     let grant = shell_quote(&format!("source={source},target={},reads={reads}", task.target));
     format!("keyhole service update --secret-add {grant} {}", task.service)

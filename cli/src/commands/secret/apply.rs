@@ -26,13 +26,13 @@ pub(crate) struct SecretApplyArgs {
     /// Add or replace a label; other labels stay
     #[arg(short, long = "label", value_name = "KEY[=VALUE]")]
     label: Vec<Label>,
-    /// The files are templates, from which Keyhole makes the values
+    /// Treat the files as templates, and render the values from them
     #[arg(long, conflicts_with_all = ["expires", "allow_empty", "trial", "generate"])]
     template: bool,
-    /// Accept a certificate and a key that do not fit
+    /// Accept a certificate and a key that do not match
     #[arg(long)]
     force: bool,
-    /// Check the values or templates, and only say what would happen
+    /// Validate the values or templates, and only show what would change
     #[arg(long, conflicts_with_all = ["trial", "generate", "wait"])]
     dry_run: bool,
     #[command(flatten)]

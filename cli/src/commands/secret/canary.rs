@@ -38,16 +38,16 @@ const CHECK_TIMEOUT: Duration = Duration::from_secs(60);
 #[derive(Debug, Args)]
 #[command(group(ArgGroup::new("trial").multiple(true)))]
 pub(super) struct CanaryOptions {
-    /// Try it in one task of each service, whose program has to read it and stay healthy for this time [default: 30s]
+    /// Test the value first in one task per service, which must read it and stay healthy for this long [default: 30s]
     #[arg(long, value_name = "TIME", num_args = 0..=1, require_equals = true, default_missing_value = "30s", value_parser = humantime::parse_duration, group = "trial")]
     canary: Option<Duration>,
-    /// Try it in this task
+    /// Use this task as a canary
     #[arg(long, value_name = "ID", group = "trial")]
     canary_task: Vec<String>,
-    /// Pass the trial only if this command succeeds; it gets CANARY_TASK, _SERVICE, _NODE and _POD
+    /// Promote the canary only if this command succeeds; it gets CANARY_TASK, _SERVICE, _NODE and _POD
     #[arg(long, value_name = "COMMAND", requires = "trial")]
     check: Option<String>,
-    /// Leave the version on trial, until 'secret rollback' decides
+    /// Keep the canary running until you promote or abort it with 'secret rollback'
     #[arg(long, requires = "trial", conflicts_with_all = ["check", "wait"])]
     hold: bool,
 }
@@ -145,8 +145,8 @@ impl CanaryOptions {
         let ended = run.commit(&decision).await?;
         if let Decision::Abort(reason) = decision {
             return Err(Failure::new(match secrets {
-                [_] => format!("{reason}; version {} stays", ended.version),
-                _ => format!("{reason}; the current versions stay"),
+                [_] => format!("{reason}; version {} stays current", ended.version),
+                _ => format!("{reason}; the current versions are unchanged"),
             }));
         }
 
@@ -204,25 +204,33 @@ impl CanaryOptions {
 fn decision_commands(secret: &v1::SecretChanged, current: u64) -> String {
     let [abort, promote] =
         [current, secret.version].map(|version| rollback_command(&[(&secret.name, version)]));
-    format!("'{abort}' to end the trial, or '{promote}' to make it current")
+    format!("'{abort}' to abort the canary, or '{promote}' to promote it")
 }
 
 fn announce(statuses: &[v1::SecretDelivery], console: &mut Console) -> Result<(), Failure> {
     for v1::SecretDelivery { name, trial, .. } in statuses {
         let Some(v1::TrialInfo { version, canaries, untried_services }) = trial else { continue };
         if canaries.is_empty() {
-            console.warn(&format!("no task of the trial has {name}, so its version {version} only goes with the others"));
+            console.warn(&format!(
+                "no canary task uses {name}, so version {version} will be promoted untested if \
+                 the other secrets pass"
+            ));
         }
         for service in untried_services {
-            console.warn(&format!("service {service} has no canary, and would get {name} untried"));
+            console
+                .warn(&format!("service {service} has no canary, and would get {name} untested"));
         }
         for canary in canaries {
             console.line(&format!(
-                "{name}: version {version} is on trial in {}",
+                "{name}: canary version {version} is in {}",
                 describe_task(canary)
             ))?;
             if !canary.is_told {
-                console.warn(&format!("service {} has no --on-rotate, so its program may never read {name}; reload it now, because a restart would end the trial", canary.service));
+                console.warn(&format!(
+                    "service {} has no --on-rotate, so its program may never read {name}; reload \
+                     it now, because a restart would abort the canary",
+                    canary.service
+                ));
             }
         }
     }
@@ -274,11 +282,12 @@ impl CanaryRun<'_> {
                 Ok(Ok(answer)) => return Ok(answer.into_inner()),
                 Ok(Err(status)) if is_permanent(status.code()) => return Err(status.into()),
                 Ok(Err(status)) => status.message().to_owned(),
-                Err(_) => "no answer in time".to_owned(),
+                Err(_) => "timed out".to_owned(),
             };
             if started.elapsed() > MANAGER_TIMEOUT {
                 return Err(Failure::new(format!(
-                    "the managers do not answer ({reason}); if 'keyhole status' still shows the trial, follow its advice"
+                    "the managers are unreachable ({reason}); if 'keyhole status' still shows the \
+                     canary, follow its advice"
                 )));
             }
             sleep(POLL_INTERVAL).await;
@@ -298,7 +307,8 @@ impl CanaryRun<'_> {
                 .await?;
             if status.trial.as_ref().is_none_or(|trial| trial.version != *version) {
                 return Err(Failure::new(format!(
-                    "another change has ended the trial, and {name} is at version {}; see 'keyhole audit changes --secret {name}'",
+                    "another change superseded the canary, and {name} is at version {}; see \
+                     'keyhole audit changes --secret {name}'",
                     status.current
                 )));
             }

@@ -13,13 +13,13 @@ use keyhole_terminal::failure::Failure;
 /// Arguments of `keyhole secret rollback`.
 #[derive(Debug, Args)]
 pub(crate) struct SecretRollbackArgs {
-    /// Secrets by name or id, which change in one step
+    /// Names or ids; several secrets are rolled back atomically
     #[arg(required = true, value_name = "SECRET[=VERSION]")]
     secrets: Vec<String>,
     /// Accept a certificate and a key that do not match, and notify programs
     #[arg(long)]
     force: bool,
-    /// Version to make current [default: the previous one; during a trial, it only ends]
+    /// Version to make current [default: the previous version; with a canary, only abort it]
     #[arg(long, value_name = "VERSION", value_parser = clap::value_parser!(u64).range(1..))]
     to: Option<u64>,
     #[command(flatten)]
@@ -35,7 +35,7 @@ pub(crate) struct SecretUpdateArgs {
     /// Remove a label
     #[arg(long, value_name = "KEY")]
     label_rm: Vec<String>,
-    /// Stop following the external store; the value stays
+    /// Stop syncing from the external store, and keep the current value
     #[arg(long)]
     origin_rm: bool,
     /// Name or id; the first 12 characters of the id are enough
@@ -110,7 +110,8 @@ impl SecretUpdateArgs {
     ) -> Result<(), Failure> {
         if self.label_add.is_empty() && self.label_rm.is_empty() && !self.origin_rm {
             return Err(Failure::usage(
-                "nothing to update: give --label-add, --label-rm or --origin-rm (a new value comes with 'keyhole secret rotate')",
+                "nothing to update: give --label-add, --label-rm or --origin-rm (to set a new \
+                 value, use 'keyhole secret rotate')",
             ));
         }
         let label_add = labels::to_map(&self.label_add)?;

@@ -15,7 +15,7 @@ use super::read_wait;
 /// Options for waiting until a change has reached the nodes.
 #[derive(Debug, Args)]
 pub(crate) struct WaitOptions {
-    /// Wait until all nodes show the change; with =read, until nobody has an old version and the tasks are healthy
+    /// Wait until all nodes have the change; with =read, until no process has an old version and the tasks are healthy
     #[arg(long, value_name = "read", num_args = 0..=1, require_equals = true, default_missing_value = "true")]
     wait: Option<WaitFor>,
     /// Stop waiting after this time, with exit code 1
@@ -194,7 +194,7 @@ impl WaitOptions {
 fn require_delivered(last: &v1::DeliveryProgress) -> Result<(), Failure> {
     if !last.unreachable.is_empty() {
         return Err(Failure::new(format!(
-            "the change is made, but not delivered to {}: no connection; they get it when they connect again",
+            "the change was saved, but not delivered to {}; offline nodes get it when they reconnect",
             last.unreachable.join(", ")
         )));
     }
@@ -208,7 +208,7 @@ fn require_delivered(last: &v1::DeliveryProgress) -> Result<(), Failure> {
 }
 
 fn wait_failure(status: tonic::Status) -> Failure {
-    Failure::while_waiting("the change is made", "secret status", &status)
+    Failure::while_waiting("the change was saved", "secret status", &status)
 }
 
 fn progress_line(progress: &v1::DeliveryProgress) -> String {
@@ -234,7 +234,8 @@ fn timeout_message(last: &v1::DeliveryProgress, timeout: Duration) -> String {
         nodes => nodes.join(", "),
     };
     format!(
-        "gave up after {} waiting for {waiting}; the change is made: check its delivery with 'keyhole secret status'",
+        "gave up after {} waiting for {waiting}; the change was saved: check its delivery with \
+         'keyhole secret status'",
         humantime::format_duration(timeout)
     )
 }

@@ -30,25 +30,25 @@ pub(crate) struct SecretImportArgs {
     /// Read this .env file, or - for standard input
     #[arg(long, value_name = "FILE", group = "store")]
     env_file: Option<PathBuf>,
-    /// Read this store: vault, aws, kubernetes, sops, or a source of your own
+    /// Read this external store: vault, aws, kubernetes, sops, or a custom source
     #[arg(long, value_name = "SOURCE", group = "store")]
     from: Option<String>,
-    /// Settings of the store, such as path=secret/shop
+    /// Settings of the external store, such as path=secret/shop
     #[arg(value_name = "KEY=VALUE", conflicts_with = "env_file")]
     settings: Vec<String>,
-    /// Put this before each name
+    /// Add this prefix to each name
     #[arg(long, value_name = "TEXT")]
     prefix: Option<String>,
-    /// Take $, # and backslashes in a .env file as they are written
+    /// Treat $, # and backslashes in a .env file literally
     #[arg(long, conflicts_with = "from")]
     literal: bool,
-    /// Keep the .env file whole, as one JSON secret with this name
+    /// Import the whole .env file as one JSON secret with this name
     #[arg(long, value_name = "NAME", conflicts_with = "from")]
     whole: Option<SecretName>,
-    /// Replace secrets that exist with another value
+    /// Rotate existing secrets whose value differs
     #[arg(long)]
     force: bool,
-    /// Only say what would happen
+    /// Only show what would change
     #[arg(long)]
     dry_run: bool,
     /// Add a label
@@ -143,12 +143,13 @@ impl SecretImportArgs {
         for ((name, _), planned) in item.secrets.iter().zip(planned) {
             if planned.change == SecretChange::Rotated && !self.force {
                 let others = if item.secrets.len() > 1 {
-                    format!(", so {} was left out", item_label(&item.name))
+                    format!(", so {} was skipped", item_label(&item.name))
                 } else {
                     String::new()
                 };
                 return Err(Failure::new(format!(
-                    "secret {name} exists with another value{others}; replace it with --force"
+                    "secret {name} already exists with a different value{others}; replace it with \
+                     --force"
                 )));
             }
         }
@@ -171,7 +172,8 @@ impl SecretImportArgs {
         for env_file::EnvVariable { line, name, value, caveat } in variables {
             if let Some(caveat) = caveat {
                 walk.warnings.push(format!(
-                    "{file}, line {line}: {name} has {caveat}, so Compose or python-dotenv may get another value than Keyhole"
+                    "{file}, line {line}: {name} has {caveat}, so Compose or python-dotenv may \
+                     parse it differently from Keyhole"
                 ));
             }
             if value.as_slice().starts_with(b"ENC[AES256_GCM,") {
@@ -179,10 +181,9 @@ impl SecretImportArgs {
                     "{file} is encrypted with SOPS; use --from sops path={file}"
                 )));
             } else if value.as_slice().is_empty() && self.whole.is_none() {
-                let kept =
-                    if self.force { "; if its secret exists, that keeps its value" } else { "" };
+                let kept = if self.force { "; an existing secret keeps its value" } else { "" };
                 walk.warnings
-                    .push(format!("{file}, line {line}: {name} is empty, and was left out{kept}"));
+                    .push(format!("{file}, line {line}: {name} is empty, and was skipped{kept}"));
             } else {
                 values.push((name, value));
             }
@@ -211,7 +212,7 @@ impl SecretImportArgs {
         for setting in &self.settings {
             let Some((key, value)) = setting.split_once('=') else {
                 return Err(Failure::usage(
-                    "a setting of the store is not KEY=VALUE: write for example path=secret/shop",
+                    "each setting of the external store must be KEY=VALUE, such as path=secret/shop",
                 ));
             };
             section.settings.insert(key.to_owned(), value.into());
@@ -236,7 +237,7 @@ fn read_env_file(path: &Path) -> Result<Zeroizing<Vec<u8>>, Failure> {
         .map_err(|error| Failure::new(format!("cannot read {file}: {error}")))?;
     if len > MAX_FILE_BYTES {
         return Err(Failure::new(format!(
-            "{file} has more than {} MiB; split it",
+            "{file} is larger than {} MiB; split it",
             MAX_FILE_BYTES >> 20
         )));
     }

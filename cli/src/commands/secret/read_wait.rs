@@ -69,7 +69,7 @@ pub(super) async fn run(
             Err(status) => {
                 let name = changed.first().map_or("SECRET", |secret| &secret.name);
                 let command = format!("secret status --wait=read {name}");
-                return Err(Failure::while_waiting("the change is made", &command, &status));
+                return Err(Failure::while_waiting("the change was saved", &command, &status));
             }
         };
         last_response = Instant::now();
@@ -78,7 +78,7 @@ pub(super) async fn run(
         let is_clear = result.users.is_empty() && result.unproven.is_empty();
         clear_since = is_clear.then(|| clear_since.unwrap_or(polled_at));
         if clear_since.is_some_and(|since| polled_at - since < Duration::from_nanos(list.age)) {
-            result.pending.push("a node has yet to report the health of its tasks".to_owned());
+            result.pending.push("a node has not reported the health of its tasks yet".to_owned());
         }
 
         let limit = match timeout {
@@ -134,9 +134,10 @@ impl PollResult {
             result.add_secret(secret, &status)?;
         }
         for rollout in half_changed_pairs {
-            result
-                .warnings
-                .push(format!("{}; the file is only delivered", describe_rollout(rollout)));
+            result.warnings.push(format!(
+                "{}; the file was delivered, but no program was notified",
+                describe_rollout(rollout)
+            ));
         }
         for rollout in others {
             result.add_rollout(rollout);
@@ -153,7 +154,8 @@ impl PollResult {
         let name = &changed.name;
         if status.current != changed.version {
             return Err(Failure::new(format!(
-                "{name} was changed again meanwhile, and is at version {} now; see 'keyhole secret status {name}'",
+                "{name} was changed again during the wait, and is now at version {}; see 'keyhole \
+                 secret status {name}'",
                 status.current
             )));
         }
@@ -228,14 +230,14 @@ impl PollResult {
             };
             ("old versions are still in use", [self.pending, users].concat(), advice)
         } else if !self.missing.is_empty() {
-            ("programs have not come back", self.missing, rollback_advice)
+            ("restarted programs have not come back", self.missing, rollback_advice)
         } else if !self.pending.is_empty() || !self.unproven.is_empty() {
-            ("its outcome is not known", [self.pending, self.unproven].concat(), rollback_advice)
+            ("its outcome is unknown", [self.pending, self.unproven].concat(), rollback_advice)
         } else {
             self.evidence.iter().for_each(|line| console.note(line));
             return Ok(());
         };
-        Err(Failure::new(format!("the change is made, but {reason}"))
+        Err(Failure::new(format!("the change was saved, but {reason}"))
             .with_details(truncate_lines(lines))
             .with_details(truncate_lines(advice)))
     }

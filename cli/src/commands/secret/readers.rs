@@ -39,15 +39,15 @@ fn uses_old(task: &v1::TaskDelivery, current: u64) -> Verdict {
 }
 
 fn unknown_reason(task: &v1::TaskDelivery) -> &str {
-    if task.doubt.is_empty() { "the manager is too old to tell" } else { &task.doubt }
+    if task.doubt.is_empty() { "the manager is too old to report reads" } else { &task.doubt }
 }
 
 /// The last read of a task, or that of a process with an old version.
 pub(in crate::commands) fn last_read(task: &v1::TaskDelivery, now: u64) -> String {
     let reads = match (&task.reads, is_outdated(task)) {
         (Some(reads), Verdict::Yes | Verdict::No) => reads,
-        _ if !task.connected && !task.task.is_empty() => return "not known".to_owned(),
-        _ => return format!("not known: {}", unknown_reason(task)),
+        _ if !task.connected && !task.task.is_empty() => return "unknown".to_owned(),
+        _ => return format!("unknown: {}", unknown_reason(task)),
     };
     let mut old: Vec<_> = outdated(task).collect();
     old.sort_by_key(|holder| (holder.version, hold_kind_from_proto(holder), holder.at));
@@ -81,7 +81,7 @@ pub(in crate::commands) fn last_read(task: &v1::TaskDelivery, now: u64) -> Strin
 fn notification_suffix(action: &str) -> String {
     match action.strip_prefix("signal:") {
         Some(signal) => format!("; {signal} sent, not read"),
-        None => format!("; {action} asked for, not read"),
+        None => format!("; {action} requested, not read"),
     }
 }
 
@@ -104,7 +104,7 @@ fn process_name(holder: &v1::Holder) -> String {
         return "the pod".to_owned();
     }
     match (holder.program.as_str(), holder.pid) {
-        (_, 0) => "a process that is not known".to_owned(),
+        (_, 0) => "an unknown process".to_owned(),
         ("", pid) => format!("pid {pid}"),
         (program, pid) => format!("{program}, pid {pid}"),
     }
@@ -206,19 +206,21 @@ fn describe_old_processes(files: &[&v1::TaskDelivery]) -> Option<String> {
 fn blocking_reason(file: &v1::TaskDelivery, current: u64) -> Option<String> {
     if !file.connected {
         let reason = if file.task.is_empty() {
-            format!("which is not connected: {}", unknown_reason(file))
+            format!("whose node is offline: {}", unknown_reason(file))
         } else {
-            "which is not connected".to_owned()
+            "whose node is offline".to_owned()
         };
         return Some(format!("{}, {reason}", task_location(file)));
     }
     let reason = match (file.version, is_outdated(file)) {
         (0, _) if file.entitled != 0 => "which has no files yet".to_owned(),
         (version @ 1.., _) if version != current && version == file.entitled => {
-            format!("whose files stay at version {version}, as with a pin")
+            format!("whose files stay at version {version}, for example because it is pinned")
         }
         (version @ 1.., _) if version != current => format!("whose files show version {version}"),
-        (_, Verdict::Unknown) => format!("where it is not known: {}", unknown_reason(file)),
+        (_, Verdict::Unknown) => {
+            format!("whose version in use is unknown: {}", unknown_reason(file))
+        }
         _ => return None,
     };
     Some(format!("{}, {reason}", task_location(file)))
@@ -247,7 +249,7 @@ pub(in crate::commands) fn idle_holders(secret: &v1::SecretDelivery) -> Vec<Stri
         };
         let text = match holder.reason() {
             idle_holder::Reason::Pin => {
-                format!("{service} pins {version}, so its tasks still get that")
+                format!("{service} pins {version}, so its tasks still get that version")
             }
             _ if listed.contains(service) => continue,
             idle_holder::Reason::Copy => {
@@ -280,7 +282,7 @@ pub(super) fn evidence(secret: &v1::SecretDelivery) -> String {
         .find(|holder| holder.reason() == idle_holder::Reason::Copy && holder.version == current);
     match (readers, exited_reader) {
         (0, Some(job)) => {
-            format!("a task of {} has read version {current}, and has ended", job.service)
+            format!("a task of {} has read version {current}, and has exited", job.service)
         }
         (0, None) => format!("no task has read version {current}"),
         (1, _) => format!("1 task has read version {current}"),
@@ -329,10 +331,10 @@ pub(in crate::commands) fn summary(secret: &v1::SecretDelivery) -> String {
         |verdict| tasks.iter().filter(|files| task_uses_old(secret, files) == verdict).count();
     let is_complete = nodes.is_empty() && idle_holders(secret).is_empty();
     let used = match (count_of(Verdict::Yes), count_of(Verdict::Unknown)) {
-        (0, 0) if is_complete => "nobody uses an old one".to_owned(),
+        (0, 0) if is_complete => "no task uses an old one".to_owned(),
         (0, 0) => "no known process uses an old one".to_owned(),
         (0, unknown) => {
-            format!("for {} it is not known what they have read", out_of_total(unknown))
+            format!("the version in use is unknown for {}", out_of_total(unknown))
         }
         (1, _) => format!("{} still uses an old one", out_of_total(1)),
         (old, _) => format!("{} still use an old one", out_of_total(old)),
@@ -341,10 +343,10 @@ pub(in crate::commands) fn summary(secret: &v1::SecretDelivery) -> String {
     let mut line = match (tasks.len(), hidden(secret)) {
         (0, None) if is_complete => format!("{name}: version {current}; no task has it"),
         (0, None) => format!("{name}: version {current}; no task is known to run"),
-        (0, Some(hidden)) => format!("{name}: version {current}; nothing is known of {hidden}"),
+        (0, Some(hidden)) => format!("{name}: version {current}; no information about {hidden}"),
         (_, None) => format!("{name}: {delivered}; {used}"),
         (_, Some(hidden)) => {
-            format!("{name}: in your scope, {delivered}; {used}; nothing is known of {hidden}")
+            format!("{name}: in your scope, {delivered}; {used}; no information about {hidden}")
         }
     };
     match BTreeSet::from_iter(nodes.iter().flatten().map(|entry| &entry.node)).len() {
@@ -359,8 +361,8 @@ pub(in crate::commands) fn summary(secret: &v1::SecretDelivery) -> String {
         .filter(|exit| !exit.restart && (exit.ran_before || exit.status.is_some()));
     match crashes.count() {
         0 => line,
-        1 => line + "; 1 program has ended just after it got this version",
-        ended => line + &format!("; {ended} programs have ended just after they got this version"),
+        1 => line + "; 1 program exited just after it got this version",
+        ended => line + &format!("; {ended} programs exited just after they got this version"),
     }
 }
 
@@ -418,7 +420,7 @@ mod tests {
         let several = task(&[(7, "java", 4121), (6, "", 0)]);
         assert_eq!(
             last_read(&several, now),
-            "version 6, About a minute ago: a process that is not known, and 1 more"
+            "version 6, About a minute ago: an unknown process, and 1 more"
         );
         assert_eq!(
             users(&secret(vec![current.clone(), old.clone()])),
@@ -449,10 +451,13 @@ mod tests {
         for tasks in [vec![], vec![task(&[])]] {
             let secret = v1::SecretDelivery { idle: vec![pin.clone()], ..secret(tasks) };
             let summary = summary(&secret);
-            assert!(!summary.contains("nobody") && !summary.contains("no task has"), "{summary}");
+            assert!(
+                !summary.contains("no task uses") && !summary.contains("no task has"),
+                "{summary}"
+            );
             assert_eq!(
                 idle_holders(&secret),
-                ["nightly pins version 7, so its tasks still get that"]
+                ["nightly pins version 7, so its tasks still get that version"]
             );
             assert_eq!(users(&secret), [""; 0]);
         }
@@ -466,10 +471,10 @@ mod tests {
         let silent = v1::TaskDelivery { reads: None, outdated, doubt, ..task(&[]) };
         let pinned = v1::TaskDelivery { version: 7, entitled: 7, ..task(&[]) };
         for (task, reason) in
-            [(offline, "not connected"), (silent, "does not tell"), (pinned, "stay at version 7")]
+            [(offline, "is offline"), (silent, "does not tell"), (pinned, "stay at version 7")]
         {
             let secret = secret(vec![task]);
-            assert!(!summary(&secret).contains("nobody"), "{}", summary(&secret));
+            assert!(!summary(&secret).contains("no task uses"), "{}", summary(&secret));
             let users = users(&secret);
             assert!(users.len() == 1 && users[0].contains(reason), "{users:?}");
         }

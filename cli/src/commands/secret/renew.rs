@@ -52,7 +52,7 @@ pub(super) async fn run(
         })?;
     let requested = requested.into_inner().rotations;
     for name in with_canary {
-        console.warn(&format!("the new credential ends the trial of {name}"));
+        console.warn(&format!("the new credential aborts the canary of {name}"));
     }
 
     if wait.is_disabled() {
@@ -211,11 +211,12 @@ impl RotationWatch {
             let warnings = stored.map_or(&[][..], |credential| &credential.warnings);
             let reason = match (self.revoke_immediately, warnings.is_empty()) {
                 (true, _) => "",
-                (false, true) => ": nobody uses it any more",
-                (false, false) => ": nobody logs in with it any more",
+                (false, true) => ": no longer in use",
+                (false, false) => ": no longer used to log in",
             };
-            console
-                .line(&format!("{name}: version {version} ({id}) ended after {elapsed}{reason}"))?;
+            console.line(&format!(
+                "{name}: version {version} ({id}) revoked after {elapsed}{reason}"
+            ))?;
             for text in warnings {
                 console.warn(&format!("{name}: version {version} ({id}): {text}"));
             }
@@ -255,7 +256,8 @@ impl RotationWatch {
         {
             self.warned_no_rotator = true;
             console.warn(&format!(
-                "{name}: no rotator has begun yet: does 'keyhole rotator run' run, with this secret in its file?"
+                "{name}: the rotation has not started; check that 'keyhole rotator run' is \
+                 running, and that its configuration lists this secret"
             ));
         }
         Ok(())
@@ -310,7 +312,8 @@ impl RotationWatch {
         if rotator.is_paused && self.new_version.is_none() && self.started.elapsed() > PAUSE_TIMEOUT
         {
             return Err(Failure::new(format!(
-                "the database of {name} is not running; the rotation follows after 'keyhole docker compose up -d'"
+                "the database of {name} is not running; the rotation will start after 'keyhole \
+                 docker compose up -d'"
             )));
         }
 
@@ -360,7 +363,8 @@ fn delivery_line(name: &str, new: &v1::CredentialInfo, status: &v1::SecretDelive
     let hosts = Vec::from_iter(pending).join(", ");
     let pending = if hosts.is_empty() { String::new() } else { format!("; not yet to {hosts}") };
     format!(
-        "{name}: version {version} ({id}) made, tested, and delivered to {tasks} on {nodes}{pending}"
+        "{name}: version {version} ({id}) created, tested, and delivered to {tasks} on \
+         {nodes}{pending}"
     )
 }
 

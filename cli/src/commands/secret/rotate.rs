@@ -17,14 +17,14 @@ use super::{renew, values};
 /// Arguments of `keyhole secret rotate`.
 #[derive(Debug, Args)]
 pub(crate) struct SecretRotateArgs {
-    /// A secret and its file (- for standard input), or NAME=FILE for several; without a file, the source
-    /// of the secret makes a new value
+    /// A secret and its file (- for standard input), or NAME=FILE for several; without a file, the
+    /// secret's rotator creates a new value
     #[arg(required = true, value_name = "NAME FILE|- or NAME=FILE or NAME")]
     what: Vec<String>,
-    /// End the old credential at once, whoever still has it; all arguments are secrets with a source
+    /// Revoke the old credential immediately, even if it is in use; only for secrets with a rotator
     #[arg(long, conflicts_with = "generate")]
     now: bool,
-    /// Accept a certificate and a key that do not fit
+    /// Accept a certificate and a key that do not match
     #[arg(long)]
     force: bool,
     #[command(flatten)]

@@ -73,7 +73,7 @@ fn row(secret: &v1::SecretInfo, now: u64) -> Datum {
 pub(crate) struct SecretInspectArgs {
     #[command(flatten)]
     options: InspectOptions,
-    /// Names, ids or beginnings of ids
+    /// Names, ids or id prefixes
     #[arg(required = true, value_name = "SECRET")]
     secrets: Vec<String>,
 }
@@ -179,7 +179,7 @@ fn pretty(secret: &v1::SecretInfo) -> String {
 pub(crate) struct SecretHistoryArgs {
     #[command(flatten)]
     list: ListOptions,
-    /// Name, id or beginning of the id
+    /// Name, id or id prefix
     secret: String,
 }
 

@@ -20,9 +20,9 @@ use super::{advice, readers};
 /// Arguments of `keyhole secret status`.
 #[derive(Debug, Args)]
 pub(crate) struct SecretStatusArgs {
-    /// Name, id or beginning of the id
+    /// Name, id or id prefix
     secret: String,
-    /// Print whole ids
+    /// Do not truncate ids
     #[arg(long)]
     no_trunc: bool,
     #[command(flatten)]
@@ -88,7 +88,7 @@ impl SecretStatusArgs {
         if is_table {
             print_summary(&delivery, console);
         } else if let Some(hidden) = readers::hidden(&delivery) {
-            console.warn(&format!("the list lacks {hidden}"));
+            console.warn(&format!("the list omits {hidden}"));
         }
         console.print(&listing.show(&rows)?)?;
         // The error of a wait has the same advice.
@@ -127,9 +127,9 @@ fn print_summary(delivery: &v1::SecretDelivery, console: &mut Console) {
     }
     if let Some(v1::TrialInfo { version, canaries, .. }) = &delivery.trial {
         for canary in canaries {
-            let ended = if canary.is_running { "" } else { ", which has ended" };
+            let ended = if canary.is_running { "" } else { ", which has exited" };
             console.note(&format!(
-                "{}: version {version} is on trial in {}{ended}",
+                "{}: canary version {version} is in {}{ended}",
                 delivery.name,
                 super::canary::describe_task(canary)
             ));

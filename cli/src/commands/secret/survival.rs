@@ -33,13 +33,15 @@ pub(super) fn unproven(secret: &v1::SecretDelivery) -> Vec<String> {
         secret.tasks.iter().filter(|task| crash_watch(task) == v1::Trial::OfOldProcess).map(
             |task| {
                 format!(
-                    "{} on {}, which has yet to survive the new version",
+                    "{} on {}, which is still being watched for a crash",
                     task.service, task.hostname
                 )
             },
         );
-    let silent =
-        secret.silent.iter().map(|node| format!("{node}, which does not say why a task has ended"));
+    let silent = secret
+        .silent
+        .iter()
+        .map(|node| format!("{node}, which has not reported why a task exited"));
     watched.chain(silent).collect()
 }
 
@@ -59,7 +61,7 @@ pub(super) fn without_successor(secret: &v1::SecretDelivery) -> Vec<String> {
             .map(|task| &task.task)
             .collect();
         for exit in exits.iter().skip(successors.len()) {
-            lines.push(format!("{}, and no successor has read it", describe(exit)));
+            lines.push(format!("{}, and no new process has read that version", describe(exit)));
         }
     }
     lines
@@ -94,10 +96,11 @@ fn describe(exit: &v1::ProgramEnd) -> String {
         status.and_then(|status| status.signal()),
     ) {
         (Some(code), _) => format!(" with exit code {code}"),
-        (None, Some(signal)) => format!(" by signal {signal}"),
+        (None, Some(signal)) => format!(" on signal {signal}"),
         (None, None) => String::new(),
     };
     format!(
-        "{service} on {hostname}: {program}, pid {pid}, ended{how} just after it got version {version}"
+        "{service} on {hostname}: {program}, pid {pid}, exited{how} just after it got version \
+         {version}"
     )
 }

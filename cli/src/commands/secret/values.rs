@@ -15,7 +15,7 @@ use keyhole_terminal::value::ValueOptions;
 /// The option that says when a value expires.
 #[derive(Debug, Clone, Copy, Default, Args)]
 pub(super) struct ExpiryOption {
-    /// When the value expires; certificates say it themselves
+    /// Set the value's expiry date; for certificates, it is detected automatically
     #[arg(long, value_name = "DATE")]
     expires: Option<Date>,
 }
@@ -60,7 +60,7 @@ impl ExpiryOption {
         }
         for secret in changed.iter().filter(|secret| secret.expires_at == 0) {
             console.warn(&format!(
-                "the manager did not note when {0} expires: upgrade it if 'keyhole manager ls' shows a version \
+                "the manager did not record when {0} expires: upgrade it if 'keyhole manager ls' shows a version \
                  before 0.2, then repeat this with 'keyhole secret apply'",
                 secret.name
             ));
@@ -95,7 +95,11 @@ fn parse(args: &[String]) -> Result<Vec<ValueSource>, String> {
         return match args {
             [name, source] => Ok(vec![ValueSource { name: name.clone(), source: source.into() }]),
             [_] => Err("secret file is required: give a file name, or - for standard input".into()),
-            _ => Err("several secrets are written NAME=FILE each".into()),
+            _ => {
+                Err("too many arguments: write NAME FILE for one secret, or NAME=FILE for each of \
+                 several"
+                    .into())
+            }
         };
     }
     let mut items = Vec::new();
