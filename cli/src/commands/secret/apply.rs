@@ -74,7 +74,6 @@ impl SecretApplyArgs {
         }
 
         let options = if self.template { self.value.for_templates() } else { self.value };
-        self.canary.warn_if_only_replica(global, &items, console).await?;
         let names: Vec<String> = items.iter().map(|item| item.name.clone()).collect();
         let values = values::read(items, options, console)?;
 

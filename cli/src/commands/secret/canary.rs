@@ -24,7 +24,6 @@ use keyhole_terminal::failure::Failure;
 
 use self::judge::{Assessment, Judge};
 use super::delivery::WaitOptions;
-use super::values;
 
 const DEFAULT_SOAK_TIME: Duration = Duration::from_secs(30);
 const POLL_INTERVAL: Duration = Duration::from_millis(200);
@@ -80,42 +79,6 @@ impl CanaryOptions {
         // An older manager would give the value to all tasks.
         manager.require_level(min_level::CANARIES, "--canary").await?;
         Ok(Some(v1::TrialRequest { tasks: self.canary_task.clone() }))
-    }
-
-    pub(super) async fn warn_if_only_replica(
-        &self,
-        global: &GlobalOptions,
-        items: &[values::ValueSource],
-        console: &mut Console,
-    ) -> Result<(), Failure> {
-        if !self.is_enabled() {
-            return Ok(());
-        }
-        let mut manager = ManagerClient::connect(global).await?;
-        let mut services: BTreeMap<String, BTreeSet<String>> = BTreeMap::new();
-        for item in items {
-            // The request itself reports a secret that does not exist.
-            let Ok(status) = manager.api.secret_status(object_request(&item.name)).await else {
-                continue;
-            };
-            let status = status.into_inner();
-            for task in status.tasks {
-                if !task.task.is_empty() && task.entitled >= status.current {
-                    services.entry(task.service).or_default().insert(task.task);
-                }
-            }
-        }
-        for (service, tasks) in services {
-            if tasks.len() == 1 && tasks.iter().all(|task| self.may_select(task)) {
-                console.warn(&format!("the canary is the only task of {service}, so a bad value takes the service down"));
-            }
-        }
-        Ok(())
-    }
-
-    fn may_select(&self, task: &str) -> bool {
-        self.canary_task.is_empty()
-            || self.canary_task.iter().any(|prefix| task.starts_with(prefix))
     }
 
     /// Watches the canaries of these versions, and commits the verdict.
@@ -207,7 +170,29 @@ fn decision_commands(secret: &v1::SecretChanged, current: u64) -> String {
     format!("'{abort}' to abort the canary, or '{promote}' to promote it")
 }
 
+/// The services whose canary is their only task. A service whose files do not change has no canary.
+fn services_without_spare(statuses: &[v1::SecretDelivery]) -> BTreeSet<&str> {
+    let mut services = BTreeSet::new();
+    for canary in judge::canary_tasks(statuses) {
+        let has_spare = statuses.iter().flat_map(|status| &status.tasks).any(|other| {
+            other.service == canary.service
+                && other.task != canary.task
+                && !other.task.is_empty()
+                && !other.is_revoked
+        });
+        if !has_spare && !canary.service.is_empty() {
+            services.insert(canary.service.as_str());
+        }
+    }
+    services
+}
+
 fn announce(statuses: &[v1::SecretDelivery], console: &mut Console) -> Result<(), Failure> {
+    for service in services_without_spare(statuses) {
+        console.warn(&format!(
+            "the canary is the only task of {service}, so a bad value takes the service down"
+        ));
+    }
     for v1::SecretDelivery { name, trial, .. } in statuses {
         let Some(v1::TrialInfo { version, canaries, untried_services }) = trial else { continue };
         if canaries.is_empty() {
@@ -333,4 +318,27 @@ impl CanaryRun<'_> {
 fn is_permanent(code: tonic::Code) -> bool {
     use tonic::Code::{FailedPrecondition, NotFound, PermissionDenied};
     matches!(code, FailedPrecondition | NotFound | PermissionDenied)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn only_a_service_with_a_canary_and_no_other_task_is_at_risk() {
+        let tasks = [("api", "a"), ("api", "a"), ("web", "b"), ("web", "c"), ("unchanged", "d")]
+            .map(|(service, task)| v1::TaskDelivery {
+                service: service.into(),
+                task: task.into(),
+                ..Default::default()
+            });
+        let canaries = [("api", "a"), ("web", "b")].map(|(service, task)| v1::CanaryInfo {
+            service: service.into(),
+            task: task.into(),
+            ..Default::default()
+        });
+        let trial = Some(v1::TrialInfo { canaries: canaries.into(), ..Default::default() });
+        let statuses = [v1::SecretDelivery { tasks: tasks.into(), trial, ..Default::default() }];
+        assert_eq!(services_without_spare(&statuses), BTreeSet::from(["api"]));
+    }
 }

@@ -66,7 +66,6 @@ impl SecretRotateArgs {
 
         let expires_at = self.expiry.expires_at(console)?;
         let items = values::parse_sources(&self.what, self.value)?;
-        self.canary.warn_if_only_replica(global, &items, console).await?;
         let values = values::read(items, self.value, console)?;
 
         let mut manager = ManagerClient::connect(global).await?;
