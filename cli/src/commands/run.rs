@@ -112,7 +112,7 @@ impl RunArgs {
         let task = console
             .while_waiting("the task's files", node.run_task(request))
             .await
-            .map_err(|status| Failure::from(status).about(&self.service))?
+            .map_err(|status| add_remedy(Failure::from(status).about(&self.service)))?
             .into_inner();
         Ok((node, task))
     }
@@ -174,6 +174,20 @@ impl RunArgs {
         }
         Ok(())
     }
+}
+
+/// A node reports an unknown service and an unmet constraint with the same code, so the remedy
+/// covers both.
+fn add_remedy(failure: Failure) -> Failure {
+    if failure.grpc_code() != Some(tonic::Code::FailedPrecondition) {
+        return failure;
+    }
+    let lines = [
+        "to list services and their constraints: keyhole service ls",
+        "to change a constraint: keyhole service update --constraint-rm OLD --constraint-add NEW \
+         SERVICE",
+    ];
+    failure.with_details(lines.map(str::to_owned))
 }
 
 fn remove_task(runtime: &Runtime, node: &mut ControlClient<Channel>, task: &v1::NodeTask) {

@@ -8,6 +8,7 @@ mod delivery;
 mod import;
 mod read_wait;
 pub(super) mod readers;
+pub(super) mod remedy;
 mod remove;
 mod renew;
 mod rotate;
@@ -26,7 +27,6 @@ use keyhole_client::manager::{ManagerClient, failure_about};
 use keyhole_client::options::global::GlobalOptions;
 use keyhole_client::options::labels::{self, Label};
 use keyhole_client::seal::SealPurpose;
-use keyhole_domain::SecretName;
 use keyhole_proto::v1;
 use keyhole_terminal::console::Console;
 use keyhole_terminal::failure::Failure;
@@ -172,12 +172,14 @@ impl SecretCommand {
         global: &GlobalOptions,
         console: &mut Console,
     ) -> Result<(), Failure> {
-        match self {
+        let outcome = match self {
             Self::Create(create) => create.run(global, console).await,
             Self::Rotate(rotate) => rotate.run(global, console).await,
             Self::Apply(apply) => apply.run(global, console).await,
             Self::Import(import) => import.run(global, console).await,
-            Self::Rollback(rollback) => rollback.run(global, console).await,
+            Self::Rollback(rollback) => rollback.run(global, console).await.map_err(|failure| {
+                remedy::if_not_found(failure, "to list versions: keyhole secret history SECRET")
+            }),
             Self::Update(update) => update.run(global, console).await,
             Self::Ls(options) => show::list(&options, global, console).await,
             Self::Inspect(inspect) => inspect.run(global, console).await,
@@ -185,7 +187,8 @@ impl SecretCommand {
             Self::Access(access) => access.run(global, console).await,
             Self::History(history) => history.run(global, console).await,
             Self::Status(status) => status.run(global, console).await,
-        }
+        };
+        outcome.map_err(remedy::suggest_secrets)
     }
 }
 
@@ -194,24 +197,22 @@ impl SecretCreateArgs {
         value::protect_process()?;
         if self.name.contains('=') {
             return Err(Failure::new(
-                "invalid secret name: it contains '='; a value is never an argument, so write 'keyhole secret create \
-                 NAME FILE', or - for standard input",
-            ));
+                "invalid secret name: it contains '='; a value is never passed as an argument",
+            )
+            .with_details(remedy::value_commands("create", "NAME")));
         }
-        let name: SecretName =
-            self.name.parse().map_err(|error| Failure::new(error).about(&self.name))?;
+        let name = remedy::parse_name(&self.name)?;
         let labels = labels::to_map(&self.label)?;
         let expires_at = self.expiry.expires_at(console)?;
         let file = match self.file {
             Some(file) => file,
             None if self.value.generate => PathBuf::new(),
             None => {
-                return Err(Failure::usage(
-                    "secret file is required: give a file name, or - for standard input",
-                ));
+                return Err(Failure::usage(remedy::FILE_REQUIRED)
+                    .with_details(remedy::value_commands("create", "NAME")));
             }
         };
-        let value = self.value.read(console, name.as_str(), &file)?;
+        let value = values::read_one("create", name.as_str(), &file, self.value, console)?;
         let mut manager = ManagerClient::connect(global).await?;
         let recipient = manager.seal_recipient().await?;
         let request = v1::CreateSecretRequest {
@@ -223,7 +224,10 @@ impl SecretCreateArgs {
         };
         drop(value);
         let created = manager.api.create_secret(request).await;
-        let created = created.map_err(failure_about(name.as_str()))?.into_inner();
+        let created = created
+            .map_err(failure_about(name.as_str()))
+            .map_err(|failure| remedy::suggest_rotation(failure, &name))?
+            .into_inner();
         console.line(&created.id)?;
         self.expiry.print_warnings(console, &[created]);
         Ok(())

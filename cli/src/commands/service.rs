@@ -16,6 +16,8 @@ use keyhole_terminal::failure::Failure;
 use keyhole_terminal::prompt::confirm;
 use keyhole_terminal::task_table::{PsOptions, TaskTable};
 
+use super::secret::remedy::{suggest_secrets, suggest_services};
+
 /// The commands below `keyhole service`.
 #[derive(Debug, Subcommand)]
 pub(crate) enum ServiceCommand {
@@ -100,11 +102,13 @@ impl ServiceCommand {
         console: &mut Console,
     ) -> Result<(), Failure> {
         match self {
-            Self::Create(create) => create.run(global, console).await,
-            Self::Update(update) => update.run(global, console).await,
+            Self::Create(create) => create.run(global, console).await.map_err(suggest_secrets),
+            Self::Update(update) => update.run(global, console).await.map_err(suggest_services),
             Self::Apply(apply) => apply.run(global, console).await,
-            Self::Export(export) => export.run(global, console).await,
-            Self::Rollback(rollback) => rollback.run(global, console).await,
+            Self::Export(export) => export.run(global, console).await.map_err(suggest_services),
+            Self::Rollback(rollback) => {
+                rollback.run(global, console).await.map_err(suggest_services)
+            }
             Self::Ls(options) => show::list(&options, global, console).await,
             Self::Inspect(inspect) => inspect.run(global, console).await,
             Self::Ps(ps) => ps.run(global, console).await,
@@ -118,7 +122,13 @@ impl ServicePsArgs {
         let table = TaskTable::new(&self.options)?;
         let mut manager = ManagerClient::connect(global).await?;
         let fetch = async |_: &mut Console, name: &str| {
-            Ok(manager.api.service_tasks(object_request(name)).await?.into_inner().tasks)
+            Ok(manager
+                .api
+                .service_tasks(object_request(name))
+                .await
+                .map_err(suggest_services)?
+                .into_inner()
+                .tasks)
         };
         let (found, outcome) = for_each(console, &self.services, fetch).await;
         if outcome.is_ok() || !found.is_empty() {
@@ -135,7 +145,12 @@ impl ServiceRmArgs {
         }
         let mut manager = ManagerClient::connect(global).await?;
         let remove = async |console: &mut Console, name: &str| {
-            let removed = manager.api.remove_service(object_request(name)).await?.into_inner();
+            let removed = manager
+                .api
+                .remove_service(object_request(name))
+                .await
+                .map_err(suggest_services)?
+                .into_inner();
             removed.warnings.iter().for_each(|warning| console.warn(warning));
             console.line(&removed_name(removed, name))
         };

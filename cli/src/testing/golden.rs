@@ -42,7 +42,7 @@ fn lists_are_filtered_and_formatted_by_the_client() {
 #[test]
 fn inspect_matches_dockers_shape_and_continues_after_a_missing_secret() {
     let ran = keyhole(&["secret", "inspect", "none", "db10"]);
-    assert_eq!(ran.err, "keyhole: secret none not found\n");
+    assert_eq!(ran.err, "keyhole: secret none not found\n  to list secrets: keyhole secret ls\n");
     assert_eq!(ran.code, 1);
     assert_eq!(
         ran.out,
@@ -108,11 +108,28 @@ fn create_prints_the_id_and_seals_for_its_request() {
 }
 
 #[test]
+fn a_misplaced_value_leads_to_the_right_command_and_is_not_echoed() {
+    for (line, remedy) in [
+        ("secret create db hunter2", "keyhole secret create db -"),
+        ("secret create db=hunter2", "keyhole secret create NAME -"),
+        ("secret create hunter2", "keyhole secret create NAME -"),
+        ("secret create prod/hunter2 -", "dots instead of slashes"),
+        ("secret rotate db hunter2", "keyhole secret rotate db -"),
+        ("secret rotate db=hunter2", "keyhole secret rotate db -"),
+    ] {
+        let ran = keyhole(&line.split(' ').collect::<Vec<_>>());
+        assert!(ran.err.contains(remedy) && !ran.err.contains("hunter2"), "{line}: {ran:?}");
+    }
+}
+
+#[test]
 fn an_invalid_create_sends_no_request() {
     for (args, message, code) in [
         (
             &["secret", "create", "db"][..],
-            "keyhole: secret file is required: give a file name, or - for standard input\n",
+            "keyhole: secret file is required: give a file name, or - for standard input\n  \
+             to type or pipe the value: keyhole secret create NAME -\n  \
+             to read it from a file: keyhole secret create NAME FILE\n",
             2,
         ),
         (
@@ -185,13 +202,15 @@ fn rm_continues_after_an_error_and_then_fails() {
     assert_eq!(ran.out, "a\nb\n");
     assert_eq!(
         ran.err,
-        "keyhole: secret 'db10' is in use by the following service(s): web; remove it from them first\n"
+        "keyhole: secret 'db10' is in use by the following service(s): web; remove it from them first\n  \
+         keyhole service update --secret-rm db10 web\n  \
+         Running tasks lose the file immediately.\n"
     );
     assert_eq!(ran.code, 1);
     let ran = keyhole(&["--output", "json", "secret", "history", "none"]);
     assert_eq!(
         ran.err,
-        "{\"code\":\"NOT_FOUND\",\"error\":\"secret none not found\",\"exit\":1,\"name\":\"none\"}\n"
+        "{\"code\":\"NOT_FOUND\",\"error\":\"secret none not found; to list secrets: keyhole secret ls\",\"exit\":1,\"name\":\"none\"}\n"
     );
 }
 

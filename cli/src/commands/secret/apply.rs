@@ -6,7 +6,7 @@ use keyhole_client::options::global::GlobalOptions;
 use keyhole_client::options::labels::{self, Label};
 use keyhole_client::seal::SealPurpose;
 use keyhole_client::secrets::{AppliedSecret, SecretChange, apply, result_lines};
-use keyhole_domain::{SecretName, min_level};
+use keyhole_domain::min_level;
 use keyhole_proto::v1;
 use keyhole_terminal::console::Console;
 use keyhole_terminal::failure::Failure;
@@ -15,7 +15,7 @@ use tonic::Code;
 
 use super::canary::CanaryOptions;
 use super::delivery::WaitOptions;
-use super::values;
+use super::{remedy, values};
 
 /// Arguments of `keyhole secret apply`.
 #[derive(Debug, Args)]
@@ -54,9 +54,7 @@ impl SecretApplyArgs {
         value::protect_process()?;
         let items = values::parse_sources(&self.what, self.value)?;
         for item in &items {
-            item.name
-                .parse::<SecretName>()
-                .map_err(|error| Failure::new(error).about(&item.name))?;
+            remedy::parse_name(&item.name)?;
         }
         let labels = labels::to_map(&self.label)?;
         let expires_at = self.expiry.expires_at(console)?;
@@ -75,7 +73,8 @@ impl SecretApplyArgs {
 
         let options = if self.template { self.value.for_templates() } else { self.value };
         let names: Vec<String> = items.iter().map(|item| item.name.clone()).collect();
-        let values = values::read(items, options, console)?;
+        let verb = if self.template { "apply --template" } else { "apply" };
+        let values = values::read(verb, items, options, console)?;
 
         let mut manager = ManagerClient::connect(global).await?;
         if self.dry_run {

@@ -16,7 +16,7 @@ use tonic::Code;
 
 use super::delivery::WaitOptions;
 use super::read_wait::describe_rollout;
-use super::readers;
+use super::{readers, remedy};
 
 const POLL_INTERVAL: Duration = Duration::from_millis(200);
 /// The interval between requests that make the managers poll the nodes.
@@ -40,16 +40,20 @@ pub(super) async fn run(
     console: &mut Console,
 ) -> Result<(), Failure> {
     let with_canary = secrets_with_canary(manager, &names).await;
-    let request = v1::AskRotationRequest { secrets: names, now: revoke_immediately };
+    let request = v1::AskRotationRequest { secrets: names.clone(), now: revoke_immediately };
     let requested =
         manager.api.ask_rotation(request).await.map_err(|status| match status.code() {
             // If the secret has no source, the file argument is missing. Managers before 0.2 do not
             // support sources.
             Code::FailedPrecondition | Code::Unimplemented if !revoke_immediately => {
-                Failure::usage(format!(
-                    "secret file is required: give a file name, or - for standard input ({})",
-                    status.message()
-                ))
+                // Only a manager that has found the secret confirms that the argument is a name.
+                let name = match names.as_slice() {
+                    [name] if status.code() == Code::FailedPrecondition => name.as_str(),
+                    _ => "NAME",
+                };
+                Failure::usage(remedy::FILE_REQUIRED)
+                    .with_details(status.message().lines().map(str::to_owned))
+                    .with_details(remedy::value_commands("rotate", name))
             }
             _ => Failure::from(status),
         })?;

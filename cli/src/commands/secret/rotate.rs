@@ -66,7 +66,7 @@ impl SecretRotateArgs {
 
         let expires_at = self.expiry.expires_at(console)?;
         let items = values::parse_sources(&self.what, self.value)?;
-        let values = values::read(items, self.value, console)?;
+        let values = values::read("rotate", items, self.value, console)?;
 
         let mut manager = ManagerClient::connect(global).await?;
         if self.value.generate {

@@ -13,6 +13,8 @@ use keyhole_terminal::render::inspect::{InspectFormat, InspectOptions, pretty_li
 use keyhole_terminal::render::listing::{Columns, ListOptions, Listing, cell};
 use keyhole_terminal::text::{natural, size, time};
 
+use super::remedy::suggest_secrets;
+
 pub(super) static COLUMNS: Columns = Columns {
     headings: &[
         ("ID", "ID"),
@@ -87,7 +89,12 @@ impl SecretInspectArgs {
         let inspection = InspectFormat::new(&self.options)?;
         let mut manager = ManagerClient::connect(global).await?;
         let fetch = async |_: &mut Console, name: &str| {
-            Ok(manager.api.inspect_secret(object_request(name)).await?.into_inner())
+            Ok(manager
+                .api
+                .inspect_secret(object_request(name))
+                .await
+                .map_err(suggest_secrets)?
+                .into_inner())
         };
         let (found, outcome) = for_each(console, &self.secrets, fetch).await;
         console.print(&inspection.show(&found, datum, pretty)?)?;

@@ -1,6 +1,6 @@
 //! The values of `keyhole secret rotate` and `apply`: `NAME FILE`, or `NAME=FILE` for several.
 
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
 use std::str::FromStr;
 use std::time::UNIX_EPOCH;
 
@@ -11,6 +11,8 @@ use keyhole_terminal::console::Console;
 use keyhole_terminal::failure::Failure;
 use keyhole_terminal::text::time;
 use keyhole_terminal::value::ValueOptions;
+
+use super::remedy;
 
 /// The option that says when a value expires.
 #[derive(Debug, Clone, Copy, Default, Args)]
@@ -94,7 +96,7 @@ fn parse(args: &[String]) -> Result<Vec<ValueSource>, String> {
     if !first.contains('=') {
         return match args {
             [name, source] => Ok(vec![ValueSource { name: name.clone(), source: source.into() }]),
-            [_] => Err("secret file is required: give a file name, or - for standard input".into()),
+            [_] => Err(remedy::FILE_REQUIRED.into()),
             _ => {
                 Err("too many arguments: write NAME FILE for one secret, or NAME=FILE for each of \
                  several"
@@ -121,6 +123,7 @@ fn parse(args: &[String]) -> Result<Vec<ValueSource>, String> {
 /// Reads the values lazily, because an unprivileged user has little locked memory. Standard input
 /// is read eagerly because typing is slow, and so is a single file, which may be a slow pipe.
 pub(super) fn read(
+    verb: &'static str,
     items: Vec<ValueSource>,
     options: ValueOptions,
     console: &mut Console,
@@ -128,16 +131,34 @@ pub(super) fn read(
     let is_single = items.len() == 1;
     let is_eager = move |item: &ValueSource| is_single || item.source.as_os_str() == "-";
     let mut eager = match items.iter().find(|item| is_eager(item)) {
-        Some(item) => Some(options.read(console, &item.name, &item.source)?),
+        Some(item) => Some(read_one(verb, &item.name, &item.source, options, console)?),
         None => None,
     };
     Ok(items.into_iter().map(move |item| {
         let value = match eager.take_if(|_| is_eager(&item)) {
             Some(value) => value,
-            None => options.read(console, &item.name, &item.source)?,
+            None => read_one(verb, &item.name, &item.source, options, console)?,
         };
         Ok((item.name, value))
     }))
+}
+
+/// Reads a value for `keyhole secret VERB`. A file that does not exist is often the value itself.
+pub(super) fn read_one(
+    verb: &str,
+    name: &str,
+    source: &Path,
+    options: ValueOptions,
+    console: &mut Console,
+) -> Result<SecretBytes, Failure> {
+    remedy::parse_name(name)?;
+    options.read(console, name, source).map_err(|failure| {
+        if options.generate || source.as_os_str() == "-" || source.exists() {
+            failure
+        } else {
+            failure.with_details(remedy::value_commands(verb, name))
+        }
+    })
 }
 
 #[cfg(test)]

@@ -13,7 +13,7 @@ use keyhole_terminal::console::Console;
 use keyhole_terminal::failure::Failure;
 
 use super::{parse_constraints, parse_grants};
-use crate::commands::secret::WaitOptions;
+use crate::commands::secret::{WaitOptions, remedy};
 
 const SPEC_HELP: &str = "NAME, or source=,target=,uid=,gid=,mode=[,field=,version=N,reads=]";
 
@@ -221,7 +221,13 @@ impl ServiceUpdateArgs {
                  --label-rm, --pods-add, --pods-rm, --update-parallelism, --update-monitor or --on-rotate",
             ));
         }
-        self.send(request, global, console).await
+        self.send(request, global, console).await.map_err(|failure| {
+            if self.secret_add.is_empty() {
+                remedy::if_not_found(failure, "to show a service: keyhole service inspect SERVICE")
+            } else {
+                remedy::suggest_secrets(failure)
+            }
+        })
     }
 
     /// Completes the request with the service's current settings, sends it, and handles `--wait`.

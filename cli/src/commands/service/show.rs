@@ -14,6 +14,8 @@ use keyhole_terminal::render::inspect::{InspectFormat, InspectOptions, pretty_li
 use keyhole_terminal::render::listing::{Columns, ListOptions, Listing, cell, truncate_id};
 use keyhole_terminal::text::{natural, time};
 
+use crate::commands::secret::remedy::suggest_services;
+
 pub(super) static COLUMNS: Columns = Columns {
     headings: &[
         ("ID", "ID"),
@@ -92,7 +94,12 @@ impl ServiceInspectArgs {
         let inspection = InspectFormat::new(&self.options)?;
         let mut manager = ManagerClient::connect(global).await?;
         let fetch = async |_: &mut Console, name: &str| {
-            Ok(manager.api.inspect_service(object_request(name)).await?.into_inner())
+            Ok(manager
+                .api
+                .inspect_service(object_request(name))
+                .await
+                .map_err(suggest_services)?
+                .into_inner())
         };
         let (found, outcome) = for_each(console, &self.services, fetch).await;
         console.print(&inspection.show(&found, datum, pretty)?)?;
