@@ -364,7 +364,7 @@ impl RotationWatch {
         console.note(
             "Check that the application works: its user name changes together with its password.",
         );
-        console.note(&format!("To go back: {}", rollback_command(&[(name, old)])));
+        console.note(&format!("To roll back: {}", rollback_command(&[(name, old)])));
         Ok(true)
     }
 }
