@@ -183,7 +183,7 @@ impl SecretImportArgs {
             } else if value.as_slice().is_empty() && self.whole.is_none() {
                 let kept = if self.force { "; an existing secret keeps its value" } else { "" };
                 walk.warnings
-                    .push(format!("{file}, line {line}: {name} is empty, and was skipped{kept}"));
+                    .push(format!("{file}, line {line}: {name} is empty and was skipped{kept}"));
             } else {
                 values.push((name, value));
             }
