@@ -9,7 +9,7 @@ const REFUSED: i32 = 1;
 const USAGE: i32 = 2;
 
 /// Runs the CLI with this standard input. The CLI has to fail with the exit code `code`, and to
-/// print one line that contains all `parts`.
+/// print one error that contains all `parts`. Only indented details may follow its first line.
 #[track_caller]
 fn assert_fails(cluster: &Cluster, args: &[&str], stdin: &[u8], code: i32, parts: &[&str]) {
     let output = cluster.keyhole_with(args, stdin);
@@ -21,7 +21,7 @@ fn assert_fails(cluster: &Cluster, args: &[&str], stdin: &[u8], code: i32, parts
     let line =
         output.stderr.strip_suffix('\n').unwrap_or_else(|| panic!("no line: {:?}", output.stderr));
     assert!(line.starts_with("keyhole: "), "{shown:?}: {line:?}");
-    assert!(!line.contains(char::is_control), "{shown:?}: {line:?}");
+    assert!(!line.replace("\n  ", " ").contains(char::is_control), "{shown:?}: {line:?}");
     assert!(line.len() < 1_000, "{shown:?}: {} bytes: {line}", line.len());
     for part in parts {
         assert!(line.contains(part), "{shown:?}: {part:?} in {line:?}");
