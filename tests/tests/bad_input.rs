@@ -399,7 +399,7 @@ fn a_node_keeps_serving_on_a_full_or_read_only_disk() {
         Ok(format!("round {}", fixture.round))
     );
     let log = fixture.machine.node.supervisor().log();
-    for part in ["data/node/tasks/", "No space left", "data folder"] {
+    for part in ["data/node/tasks/", "No space left", "data directory"] {
         assert!(log.contains(part), "{part:?} in {log}");
     }
     // Running tasks are not affected, and still get new versions.

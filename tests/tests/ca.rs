@@ -344,7 +344,7 @@ fn a_node_removed_while_partitioned_serves_nothing_after_reconnecting() {
         Err(_gone) => Ok(()),
     });
     let trouble = node.keyhole(["node", "status", "--format", "{{.Trouble}}"]).stdout;
-    assert!(trouble.contains("was removed from the cluster and shows no secrets"), "{trouble}");
+    assert!(trouble.contains("was removed from the cluster and serves no secrets"), "{trouble}");
     assert!(trouble.contains("the root CA that signed it was replaced"), "{trouble}");
 }
 

@@ -369,7 +369,7 @@ fn progress_is_shown_only_on_a_terminal() {
     assert!(seen.stdout.contains("waiting for the task's files (1 s)"), "{seen:?}");
     let (_, last) = seen.stdout.rsplit_once("\r\x1b[K").unwrap();
     assert!(
-        last.contains("keyhole") && last.contains("no manager in reach"),
+        last.contains("keyhole") && last.contains("no manager is reachable"),
         "it is wiped in the end: {seen:?}"
     );
     let output = machine.node.keyhole(words);

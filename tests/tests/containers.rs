@@ -154,7 +154,7 @@ fn kinds_of_containers(docker: &Docker) {
     }
     docker.ok(["volume", "create", "-d", "keyhole", "nosuch"]);
     let refused = docker.run(["run", "--rm", "--network=none", "-v", "nosuch:/s:ro", "bb", "ls"]);
-    let reason = "keyhole: service nosuch not found: create it, or remove the volume and name its service with `-o service=NAME`";
+    let reason = "keyhole: service nosuch not found: create the service, or recreate the volume with `-o service=NAME`";
     assert!(refused.stderr.contains(reason), "{}", refused.stderr);
 }
 

@@ -216,15 +216,17 @@ fn invalid_calls_are_refused_and_leave_nothing() {
         assert_refused(kubelet.send(request), Code::InvalidArgument, words);
     };
     refused("id is missing", &|request| request.volume_id.clear());
-    refused("target is missing", &|request| request.target_path.clear());
-    refused("no absolute path", &|request| request.target_path += "/../../2/mount");
+    refused("target path is missing", &|request| request.target_path.clear());
+    refused("is not absolute", &|request| request.target_path += "/../../2/mount");
     refused("capability", &|request| request.volume_capability = None);
-    refused("names no service", &|request| drop(request.volume_context.remove("service")));
+    refused("does not specify a service", &|request| {
+        drop(request.volume_context.remove("service"))
+    });
     refused("\"secret\"", &|request| {
         drop(request.volume_context.insert("secret".into(), "pw".into()))
     });
     refused("no token", &|request| request.volume_context.retain(|key, _| key == "service"));
-    refused("of another one", &|request| {
+    refused("belongs to another pod", &|request| {
         request.target_path = kubelet.target("2").display().to_string()
     });
     assert_refused(kubelet.unpublish(Path::new("")), Code::InvalidArgument, "target");

@@ -50,12 +50,12 @@ fn a_container_waits_for_its_files_and_nobody_else_does() {
         start(&docker, "ends", "trap 'echo ended; exit' TERM; read x </run/secrets/pw; sleep 1000");
         start(&docker, "dies", "cat /run/secrets/pw");
         wait::until("four waiting tasks", || match machine.node.supervisor().log() {
-            log if log.matches("processes wait for the files").count() == 4 => Ok(()),
+            log if log.matches("processes are waiting for their").count() == 4 => Ok(()),
             log => Err(log),
         });
         let tasks = machine.node.ok(["task", "ls", "--format", "{{.State}} {{.Error}}"]);
         assert!(
-            tasks.lines().all(|task| task.starts_with("Pending no manager in reach")),
+            tasks.lines().all(|task| task.starts_with("Pending no manager is reachable")),
             "{tasks}"
         );
         // The machine and the engine see the directories at any time.

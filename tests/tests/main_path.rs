@@ -355,7 +355,7 @@ fn existing_cgroups_can_be_added_as_tasks() {
         assert!(output.stderr.contains(part), "{args:?}: {part:?} in {}", output.stderr);
     };
     refused(&["--cgroup", &path], id.trim_end());
-    refused(&["--cgroup", &test_env.cgroup().path().display().to_string()], "holds task");
+    refused(&["--cgroup", &test_env.cgroup().path().display().to_string()], "contains task");
     refused(&["--cgroup", &keyhole_tests::cgroup_root().display().to_string()], "root cgroup");
     refused(&["--cgroup", "/tmp"], "/tmp");
     refused(&["--pid", "1"], "root cgroup");

@@ -45,7 +45,7 @@ fn a_short_id_prefix_cannot_change_remove_or_grant() {
         refused(&["node", "update", "--availability", "drain", n], "node", n);
         refused(&["node", "rm", "--force", n], "node", n);
         let removal = machine.node.keyhole(["task", "rm", &task[..length]]);
-        assert!(removal.code == 1 && removal.stderr.contains("beginning of an id"), "{removal:?}");
+        assert!(removal.code == 1 && removal.stderr.contains("prefix is too short"), "{removal:?}");
     }
     // A grant needs the whole id.
     refused(

@@ -20,7 +20,7 @@ fn a_task_starts_offline_with_the_cached_files_of_its_service() {
     machine.wait_until("the task to end", || machine.node.ok(["task", "ls", "-q"]).is_empty());
     machine.cluster.stop(Signal::KILL);
     let refused = machine.node.try_task("api", &["--wait", "3s"]).unwrap_err();
-    assert!(format!("{refused:?}").contains("no manager in reach"), "{refused:?}");
+    assert!(format!("{refused:?}").contains("no manager is reachable"), "{refused:?}");
 
     let first = machine.task("web");
     let second = machine.task("web");

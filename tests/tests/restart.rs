@@ -155,7 +155,7 @@ fn a_hung_engine_delays_only_the_restarts_and_a_deliberate_stop_is_no_failure() 
     ["wrapped", "plain", "once"].iter().for_each(|log| wait_for_log(&systemd, log, "one"));
 
     systemd.ok("systemctl kill --kill-who=main -s STOP dockerd && echo two | keyhole secret rotate --wait pw -");
-    systemd.wait_until("the report", "keyhole secret status --wait=read --wait-timeout 1s pw 2>&1 | grep 'engine or systemd does not answer'");
+    systemd.wait_until("the report", "keyhole secret status --wait=read --wait-timeout 1s pw 2>&1 | grep 'engine or systemd is not responding'");
     assert_eq!(systemd.log_in("keyhole run --service web -- cat /run/secrets/pw").stdout, "two\n");
     wait_for_log(&systemd, "plain", "one");
     systemd.ok("systemctl kill --kill-who=main -s CONT dockerd");

@@ -496,7 +496,7 @@ fn s73() {
         waiting.send(&open);
     }
     wait::until("both to wait", || match machine.node.supervisor().log() {
-        log if log.matches("processes wait for the files").count() == 2 => Ok(()),
+        log if log.matches("processes are waiting for their").count() == 2 => Ok(()),
         log => Err(log),
     });
     let outsider = machine.node.outsider();

@@ -113,8 +113,8 @@ fn a_container_that_starts_while_the_node_restarts_has_its_secrets() {
     systemd.ok("systemctl start keyhole-node");
     start_engine(&systemd);
     let restarts = [
-        ("keyhole node reload", "replacing the node"),
-        ("systemctl restart keyhole-node", "the mount stays"),
+        ("keyhole node reload", "reloading the node"),
+        ("systemctl restart keyhole-node", "leaving the mount in place"),
     ];
     for (how, begun) in restarts {
         // The node has never had files of this service, so it has to wait for the manager.
@@ -265,7 +265,9 @@ fn a_unit_has_its_secrets_before_its_program_starts() {
         systemd.run(&format!("systemctl start {unit}"));
         let failed = format!("systemctl show -P ExecMainStatus {unit} | grep -x 243");
         systemd.wait_until("the unit to fail", &failed);
-        let log = format!("journalctl -u keyhole-node | grep 'does not start.*{unit}.*{reason}'");
+        let log = format!(
+            "journalctl -u keyhole-node | grep 'refusing to let the unit start.*{unit}.*{reason}'"
+        );
         systemd.wait_until("the reason in the log", &log);
     }
 

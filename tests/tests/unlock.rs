@@ -204,7 +204,7 @@ fn with_another_tpm_the_unlock_key_opens_the_store_and_is_wrapped_again() {
     tpm.kill();
     let mut other = start_tpm(&test_env, &data, "second");
     cluster.resume_locked();
-    wait_for_health(&cluster, "unwrap' failed: the TPM cannot open the key");
+    wait_for_health(&cluster, "unwrap' failed: the TPM cannot unseal the key");
     unlock(&cluster, &key);
     wait_for_health(&cluster, "ok");
     cluster.restart(Signal::KILL);
