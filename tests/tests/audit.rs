@@ -77,7 +77,7 @@ fn assert_intact(via: &Cluster, data: &Path) -> String {
 fn first_problem(via: &Cluster, data: &Path, more: &[&str]) -> String {
     let output = verify(via, data, more);
     assert_eq!(output.code, 1, "{}{}", output.stdout, output.stderr);
-    assert!(output.stderr.contains("is not whole: "), "{}", output.stderr);
+    assert!(output.stderr.contains("failed verification: "), "{}", output.stderr);
     assert_eq!(output.stderr.lines().count(), 1, "{}", output.stderr);
     output.stdout.lines().next().unwrap_or_default().to_owned()
 }
@@ -157,7 +157,7 @@ fn verify_locates_tampering_in_any_managers_files() {
     for (at, of) in managers.iter().enumerate() {
         assert!(files(of.data()).len() > 3, "{:?}", files(of.data()));
         let said = assert_intact(&managers[(at + 1) % 3], of.data());
-        assert!(said.contains("the cluster noted "), "{said}");
+        assert!(said.contains("checkpoint(s) from the cluster"), "{said}");
         let text = fs::read_to_string(files(of.data()).last().unwrap()).unwrap();
         assert!(!text.contains("audit.heads"), "telling of it is no line");
     }

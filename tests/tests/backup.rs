@@ -71,7 +71,7 @@ fn nodes_reject_a_cluster_restored_from_before_a_ca_rotation() {
     assert_eq!(outdated(&cluster), "false\n");
     assert_eq!(cluster.ok(["cluster", "ca", "--rotate", "--wait"]), "root CA 1\n");
     assert_eq!(outdated(&cluster), "true\n");
-    assert!(cluster.ok(["cluster", "status"]).contains("make a new backup"));
+    assert!(cluster.ok(["cluster", "status"]).contains("create a new backup"));
     cluster.stop(Signal::KILL);
     fs::remove_dir_all(cluster.data()).expect("our folder");
     let data = cluster.data().to_owned();
@@ -424,12 +424,12 @@ fn a_backup_can_be_checked_while_its_cluster_runs() {
         id.trim(),
         at.trim()
     );
-    assert_eq!(said, format!("{found}no secret of the cluster is newer\n"));
+    assert_eq!(said, format!("{found}no secret in the cluster is newer than the backup\n"));
 
     cluster.ok_with(["secret", "create", "new", "-"], MARKER);
     cluster.ok_with(["secret", "rotate", "pw", "-"], b"second");
     cluster.ok(["secret", "rollback", "pw"]);
-    let newer = "new: not in the backup\npw: version 2, in the backup version 1\n";
+    let newer = "new: not in the backup\npw: version 2, but the backup has version 1\n";
     assert_eq!(cluster.ok(&check), format!("{found}{newer}"));
     assert_eq!(files(), before, "nothing is written");
     let wrong = cluster.refused_with(from.iter().chain(&["--passphrase-file", "-"]), b"wrong");

@@ -280,7 +280,7 @@ fn unknown_and_conflicting_options_are_rejected() {
         (&["service", "create"], &["<SERVICE>"]),
         (&["node", "update", "n"], &["--availability"]),
         (&["node", "update", "n", "--availability", "off"], &["off", "active, pause, drain"]),
-        (&["cluster", "join-token", "king"], &["king", "worker, manager"]),
+        (&["cluster", "join-token", "king"], &["king", "node, manager"]),
         (&["cluster", "update"], &["--quota"]),
         (&["cluster", "update", "--quota", "much"], &["much", "512MiB"]),
         (&["cluster", "update", "--cert-expiry", "-1h"], &["-1"]),

@@ -107,7 +107,7 @@ fn bash_completes_commands_and_live_names() {
     assert_eq!(all("keyhole service update --secret-add t"), ["tls"]);
     assert_eq!(all("keyhole service update --secret-add source=t"), ["tls"], "after the =");
     assert_eq!(all("keyhole run --service a"), ["api"]);
-    assert_eq!(all("keyhole cluster join-token w"), ["worker"]);
+    assert_eq!(all("keyhole cluster join-token n"), ["node"]);
     assert_eq!(all("keyhole secret create t"), [""; 0], "a new name is nobody's to know");
     let node = cluster.ok(["node", "ls", "--format", "{{.Hostname}}"]);
     assert_eq!(all("keyhole node inspect ")[0], node.trim());
@@ -147,7 +147,9 @@ fn backup_prompts_for_the_passphrase() {
     let restore = ["cluster", "restore", "--from", &file, "--data-dir", &data];
     cluster.ok_with(restore.iter().chain(&["--passphrase-file", "-"]), b"one horse");
     let refused = cluster.keyhole(["cluster", "backup", "-"]);
-    assert!(refused.stderr.contains("give --passphrase-file FILE"), "{}", refused.stderr);
+    for way in ["--recipient", "--passphrase-file FILE", "terminal"] {
+        assert!(refused.stderr.contains(way), "{}", refused.stderr);
+    }
 }
 
 /// While the CLI asks for a passphrase, the terminal hides typed text. After Ctrl-C, the terminal
@@ -505,7 +507,7 @@ fn forgetting_a_ca_that_is_still_in_use_needs_confirmation() {
     });
     let (shown, done) = run_with_confirmation(&cluster, forget, "\n");
     assert!(
-        !done && shown.contains("1 member has no certificate of the current root CA"),
+        !done && shown.contains("1 member has no certificate from the current root CA"),
         "{shown}"
     );
     assert_eq!(former(), "1\n");

@@ -149,7 +149,7 @@ fn an_unlock_key_is_used_only_after_an_operator_has_seen_it() {
     let unseen = |manager: &Cluster| {
         wait::until("all three to wait", || {
             let told = manager.ok(["cluster", "status"]);
-            let waits = told.contains("stores keep their old keys until you have seen");
+            let waits = told.contains("databases keep their old keys until you view");
             if waits && told.matches("waits for an operator to see").count() == 3 {
                 Ok(())
             } else {
@@ -172,7 +172,7 @@ fn an_unlock_key_is_used_only_after_an_operator_has_seen_it() {
     wait_for_new_keys(&managers[1]);
 
     let told = managers[0].keyhole(["cluster", "rotate-store-keys"]);
-    assert!(told.stderr.contains("stores keep their old keys until you have seen"), "{told:?}");
+    assert!(told.stderr.contains("databases keep their old keys until you view"), "{told:?}");
     assert!(!told.stdout.contains("KHKEY"), "it may go to a log");
     run_with_full_stdout(&managers[2], &["cluster", "unlock-key", "--rotate"]);
     unseen(&managers[2]);
@@ -229,7 +229,7 @@ fn a_manager_that_missed_a_key_rotation_unlocks_with_the_previous_key() {
     wait_for_new_keys(&managers[0]);
     managers[1].stop(Signal::KILL);
     let told = managers[0].ok(["cluster", "unlock-key", "--rotate"]);
-    assert!(told.contains("still opens with the previous key"), "{told}");
+    assert!(told.contains("still need the previous key"), "{told}");
     let new = managers[0].ok(["cluster", "unlock-key", "-q"]).trim().to_owned();
     assert!(new != old && told.contains(&new));
     let away = managers[1].address().to_string();
@@ -241,7 +241,7 @@ fn a_manager_that_missed_a_key_rotation_unlocks_with_the_previous_key() {
     });
     let named = managers[0].ok(["cluster", "status"]);
     let line = named.lines().find(|line| line.contains(&away)).unwrap_or_default();
-    assert!(line.contains("not under the new keys"), "{named}");
+    assert!(line.contains("does not use the new keys"), "{named}");
     managers[1].resume_locked();
     let refused = managers[1].refused_with(["cluster", "unlock"], new.as_bytes());
     assert!(refused.contains("it still opens with the previous key"), "{refused}");

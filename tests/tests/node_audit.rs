@@ -69,7 +69,7 @@ fn problem_after(
     let output = verify(machine, more);
     fs::write(path, original).unwrap();
     assert_eq!(output.code, 1, "{}{}", output.stdout, output.stderr);
-    assert!(output.stderr.contains("the audit of node "), "{}", output.stderr);
+    assert!(output.stderr.contains("the audit log of node "), "{}", output.stderr);
     output.stdout.lines().find(|line| !line.starts_with("note:")).unwrap_or_default().to_owned()
 }
 
@@ -179,7 +179,12 @@ fn manager_checkpoints_reveal_a_truncated_or_rewritten_node_audit_log() {
     let checkpoints = ["--checkpoints", &managers];
     let last = head(lines(&audit(&machine).join("opens.jsonl")).last().unwrap()).seq;
     let said = assert_intact(&machine, &checkpoints);
-    assert!(said.contains(&format!("noted 2 of them, last line {last}, ")), "{said}");
+    assert!(
+        said.contains(&format!(
+            "matches 2 checkpoint(s) from its managers, the latest at line {last}, "
+        )),
+        "{said}"
+    );
 
     let found = problem_after(&machine, "opens.jsonl", &checkpoints, |lines| drop(lines.pop()));
     assert!(found.contains("cut off: the files end"), "{found}");

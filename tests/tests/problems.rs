@@ -409,7 +409,7 @@ fn reports_a_node_that_reuses_the_name_of_a_forcibly_removed_node() {
     let cluster = &fixture.machine.cluster;
     let hostname = cluster.ok(["node", "ls", "--format", "{{.Hostname}}"]);
     let removed = cluster.keyhole(["node", "rm", "--force", hostname.trim()]);
-    assert!(removed.stderr.contains("the join token still works"), "{removed:?}");
+    assert!(removed.stderr.contains("can rejoin with the join token"), "{removed:?}");
     fixture.wait_until_healthy();
     let args = vec!["--hostname".to_owned(), hostname.trim().to_owned()];
     let _again = cluster.node_with(NodeOptions { args, ..NodeOptions::default() });

@@ -86,7 +86,7 @@ fn a_custom_key_file_path_works_with_or_without_the_sandbox() {
     option("KEK_FILE=/etc/kek");
     option("METRICS=127.0.0.1:80");
     machine.ok(&format!("keyhole cluster init && {NEW_KEYS}"));
-    assert_runs_as_root(&machine, "keyhole-manager", "/etc/kek shares its folder");
+    assert_runs_as_root(&machine, "keyhole-manager", "/etc/kek is in a shared directory");
     assert_eq!(machine.ok("stat -c %U /etc"), "root\n");
 
     machine.ok(
@@ -105,7 +105,7 @@ fn a_custom_key_file_path_works_with_or_without_the_sandbox() {
     machine.ok("printf '[Service]\\nExecStart=\\nExecStart=/usr/bin/keyhole manager run --data-dir /root/m\\n' > /etc/systemd/system/keyhole-manager.service.d/override.conf");
     machine.ok("systemctl stop keyhole-manager && mv /var/lib/keyhole/manager /root/m && systemctl daemon-reload");
     machine.ok(&format!("{RESTART} && {NEW_KEYS}"));
-    assert_runs_as_root(&machine, "keyhole-manager", "replaces its command");
+    assert_runs_as_root(&machine, "keyhole-manager", "overrides ExecStart=");
 }
 
 #[test]
@@ -129,11 +129,11 @@ fn the_rotator_has_its_own_user_unless_only_root_can_read_a_login() {
     assert_eq!(user(&machine, "keyhole-rotator"), "keyhole-rotator");
 
     machine.ok("keyhole service update rotator --secret-rm rotator-db --secret-add source=rotator-db,mode=0400");
-    assert_refuses_to_start(&machine, "keyhole-rotator", "the mode of /run/secrets/rotator-db");
+    assert_refuses_to_start(&machine, "keyhole-rotator", "cannot access /run/secrets/rotator-db");
 
     // A rotator of an older release has never run in its sandbox, and keeps working.
     machine.ok("rm /var/lib/keyhole/.keyhole-rotator.sandboxed && systemctl start keyhole-rotator");
-    assert_runs_as_root(&machine, "keyhole-rotator", "the mode of /run/secrets/rotator-db");
+    assert_runs_as_root(&machine, "keyhole-rotator", "cannot access /run/secrets/rotator-db");
 }
 
 #[test]
@@ -160,7 +160,7 @@ fn the_user_of_a_unit_cannot_escalate_to_root() {
     // Root has made this link for something else.
     machine.ok("ln -s /var/log/keyhole /var/lib/keyhole/manager/logs");
     as_user("keyhole-manager", "mv manager/logs manager/kek");
-    assert_refuses_to_start(&machine, "keyhole-manager", "shares its folder");
+    assert_refuses_to_start(&machine, "keyhole-manager", "is in a shared directory");
 }
 
 #[test]

@@ -130,7 +130,7 @@ fn a_manager_joins_with_an_expiring_token_by_a_hostname_whose_first_address_is_u
     one.connect(&two);
     one.ok("printf '[manager.run]\\nkek-file = \"/etc/kek\"' > /etc/keyhole.toml");
     one.ok("echo KEYHOLE_CONFIG=/etc/keyhole.toml >> /etc/default/keyhole");
-    assert!(init(&one).contains("The key file is /etc/kek: "));
+    assert!(init(&one).contains("The key file is /etc/kek.\n"));
     // The resolver puts the address first that is most like the machine's own.
     two.ok("ip neigh add 10.0.0.3 lladdr 2:0:0:0:0:3 dev eth0; printf '10.0.0.3 mgr\\n10.0.0.1 mgr\\n' > /etc/hosts");
     two.ok("echo 'multi on' > /etc/host.conf; getent ahosts mgr | head -1 | grep 10.0.0.3");

@@ -397,7 +397,7 @@ fn a_restore_keeps_autolock_or_reports_that_it_is_off() {
     unlock(&cluster, restored.stdout.split_whitespace().last().unwrap());
 
     let restored = restore(&mut cluster, &[]);
-    assert!(restored.stderr.contains("the cluster had autolock"), "{restored:?}");
+    assert!(restored.stderr.contains("autolock is now off"), "{restored:?}");
     cluster.resume();
     let note_becomes = |cluster: &Cluster, is_wanted: bool| {
         wait::until("the note", || {

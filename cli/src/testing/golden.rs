@@ -383,7 +383,8 @@ fn a_rotation_of_the_keys_waits_until_all_values_have_the_new_key() {
 #[test]
 fn join_tokens_come_alone_or_with_a_command() {
     assert_eq!(keyhole(&["cluster", "join-token", "-q", "worker"]).out, "KH-1-digest-secret\n");
-    let out = keyhole(&["cluster", "join-token", "worker"]).out;
+    let out = keyhole(&["cluster", "join-token", "node"]).out;
+    assert_eq!(keyhole(&["cluster", "join-token", "worker"]).out, out);
     assert!(out.contains("(umask 077; echo KH-1-digest-secret > /run/keyhole-token)"), "{out}");
     assert!(out.contains("--join 10.0.0.1:7070 --token-file /run/keyhole-token"), "{out}");
 }
@@ -395,8 +396,8 @@ fn cluster_status_shows_totals_and_managers() {
         "Secrets:         2 (96B of 1.074GB)\n",
         "Nodes:           2 (1 connected)\n",
         "This manager's:  expires in 24 hours\n",
-        "Certificates:    live 1day\n",
-        "Managers:\n - mmmmmmmmmmmmmmmmmmmmmmmmm manager-1 at 10.0.0.1:7070 (member 1, voter, leader, 0 behind, audit noted to line 44 2 minutes ago, store keys of 2 minutes ago)\n",
+        "Certificates:    valid for 1day\n",
+        "Managers:\n - mmmmmmmmmmmmmmmmmmmmmmmmm manager-1 at 10.0.0.1:7070 (member 1, voter, leader, 0 behind, audit log checkpoint at line 44 2 minutes ago, database key created 2 minutes ago)\n",
     ] {
         assert!(out.contains(line), "{line}\n{out}");
     }

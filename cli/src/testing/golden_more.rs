@@ -299,19 +299,19 @@ fn cluster_and_node_commands_print_their_status() {
          Services:        1\n\
          Nodes:           2 (1 connected)\n\
          Unconstrained:   allow\n\
-         Key epoch:       1, made 2 minutes ago\n\
+         Key epoch:       1, created 2 minutes ago\n\
          Autolock:        on\n\
-         Certificates:    live 1day\n\
+         Certificates:    valid for 1day\n\
          This manager's:  expires in 24 hours\n\
-         CA:              made 2 minutes ago, expires in 19 years\n\
+         CA:              created 2 minutes ago, expires in 19 years\n\
          Last backup:     2023-11-14T22:13:20.000000000Z, before the root CA changed: nodes would not trust a \
-         cluster restored from it; make a new backup\n\
+         cluster restored from it; create a new backup\n\
          Refused:         3 requests since this manager started\n\
          Shredding:       waits for manager-2 at 10.0.0.2:7070\n\
          Managers:\n - mmmmmmmmmmmmmmmmmmmmmmmmm manager-1 at 10.0.0.1:7070 (member 1, voter, leader, 0 behind, \
-         audit noted to line 44 2 minutes ago, store keys of 2 minutes ago)\n \
+         audit log checkpoint at line 44 2 minutes ago, database key created 2 minutes ago)\n \
          - ppppppppppppppppppppppppp manager-2 at 10.0.0.2:7070 (member 2, learner, reachable, 1700 behind); it is \
-         catching up; its store is not under the new keys yet\n"
+         catching up; its database does not use the new keys yet\n"
     );
     assert_eq!(
         out(&["node", "status"]),
@@ -456,7 +456,7 @@ fn operators_are_listed_shown_and_removed() {
         out(&["operator", "inspect", "--pretty", "ann"]),
         format!(
             "ID:            {O}\nName:          ann\nRole:          writer\nSecrets:       web-*,db\n\
-             Services:      web\nCreated at:    2023-11-14T22:13:20.000000000Z\nCertificates:  live 1day\n\
+             Services:      web\nCreated at:    2023-11-14T22:13:20.000000000Z\nCertificates:  valid for 1day\n\
              Newest:        expires in 24 hours\n"
         )
     );
@@ -464,7 +464,7 @@ fn operators_are_listed_shown_and_removed() {
     let ran = keyhole_with(&fake, &["operator", "rm", "ann", "bob"]);
     assert_eq!((ran.out.as_str(), ran.code), ("ann\nbob\n", 0));
     assert_eq!(fake.requests(), ["remove operator ann", "remove operator bob"]);
-    assert!(keyhole(&["operator", "renew"]).err.contains("only a context"));
+    assert!(keyhole(&["operator", "renew"]).err.contains("no context is selected"));
 }
 
 #[test]
