@@ -128,7 +128,7 @@ fn a_clean_stop_checkpoints_the_last_lines() {
         assert_intact(by, managers[of].data());
         edit(files(managers[of].data()).last().unwrap(), |lines| drop(lines.pop()));
         let found = first_problem(by, managers[of].data(), &[]);
-        assert!(found.contains("cut off: the files end at line "), "{found}");
+        assert!(found.contains("truncated: the files end at line "), "{found}");
         managers[of].resume();
         wait::until("it to say so", || {
             if lines(managers[of].data()).iter().any(|line| !line["missing"].is_null()) {
@@ -193,7 +193,7 @@ fn verify_locates_tampering_in_any_managers_files() {
     );
     tamper(
         &|f| fs::remove_file(&f[1]).unwrap(),
-        &["3.jsonl:1: ", "missing", second, "not there"],
+        &["3.jsonl:1: ", "missing", second, "was not found"],
         true,
     );
     tamper(&|f| fs::remove_file(&f[0]).unwrap(), &[second, ":1: lines 1 to "], true);
@@ -210,12 +210,12 @@ fn verify_locates_tampering_in_any_managers_files() {
     };
     tamper(
         &|f| edit(&f[1], leap),
-        &["missing", "audit-000002.jsonl to audit-4294967294.jsonl are not there"],
+        &["missing", "audit-000002.jsonl to audit-4294967294.jsonl were not found"],
         true,
     );
     let cut = |f: &[PathBuf]| edit(f.last().unwrap(), |l| drop(l.pop()));
-    tamper(&cut, &["cut off: the files end at line "], false);
-    tamper(&|f| fs::remove_file(f.last().unwrap()).unwrap(), &["cut off"], false);
+    tamper(&cut, &["truncated: the files end at line "], false);
+    tamper(&|f| fs::remove_file(f.last().unwrap()).unwrap(), &["truncated"], false);
     // Put the files of another manager in place of this manager's files.
     let others = |files: &[PathBuf]| {
         files.iter().for_each(|file| fs::remove_file(file).unwrap());
@@ -249,7 +249,7 @@ fn verify_locates_tampering_in_any_managers_files() {
     for more in [&[][..], &["--offline"]] {
         assert!(first_problem(&managers[0], &data, more).contains("missing before it"));
     }
-    assert!(managers[2].manager().log().contains("lines of the audit are missing"));
+    assert!(managers[2].manager().log().contains("lines of the audit log are missing"));
 }
 
 /// G11 after crashes: whenever a manager is killed, its audit log is complete afterwards.
@@ -406,7 +406,7 @@ fn a_hung_disk_blocks_no_request_and_loses_no_event() {
     health();
     assert!(began.elapsed() < Duration::from_secs(5), "{:?}", began.elapsed());
     wait::until("the status to name the disk", || match health() {
-        ill if ill.contains("m/audit/audit-000001.jsonl has not answered since 20") => Ok(()),
+        ill if ill.contains("m/audit/audit-000001.jsonl has not responded since 20") => Ok(()),
         other => Err(other),
     });
     assert!(disk.thaw());
@@ -426,8 +426,7 @@ fn a_hung_disk_blocks_no_request_and_loses_no_event() {
     cluster.manager().signal(Signal::TERM);
     wait::until_within(CHECKPOINT_TIMEOUT, "the manager to give up", || {
         let log = cluster.manager().log();
-        let said =
-            "lost lines of its audit: the last lines of the audit (1) could not be written to ";
+        let said = "lost audit events when it stopped: the last lines of the audit log (1) could not be written to ";
         if log.contains(said) { Ok(()) } else { Err(log) }
     });
     assert!(disk.thaw());
@@ -453,7 +452,7 @@ fn startup_logs_that_it_is_waiting_for_the_audit_disk() {
     std::thread::scope(|scope| {
         scope.spawn(|| {
             wait::until("the manager to say why it waits", || match test_env.logs() {
-                logs if logs.contains("the disk of the audit does not answer") => Ok(()),
+                logs if logs.contains("the audit log's disk is not responding") => Ok(()),
                 logs => Err(logs),
             });
             let writer = fs::File::options().write(true).open(&pipe).unwrap();
@@ -504,7 +503,7 @@ fn old_files_are_compressed_and_removed_after_the_retention_period() {
         left => Err(format!("{left:?}")),
     });
     let said = first_problem(&cluster, cluster.data(), &[]);
-    assert!(said.contains("the manager has removed lines 1 to "), "{said}");
+    assert!(said.contains("the manager removed lines 1 to "), "{said}");
     let output = verify(&cluster, cluster.data(), &["--allow-removed"]);
     assert!(output.code == 0 && output.stdout.starts_with("note: "), "{output:?}");
 }
@@ -554,7 +553,7 @@ fn shutdown_with_a_full_disk_reports_the_number_of_lost_lines() {
     // The first lines may still fit into the last page that the audit log's file already has on the
     // disk. So make changes until a line has to wait.
     let mut made = 0;
-    while !cluster.manager().log().contains("its lines wait in memory") {
+    while !cluster.manager().log().contains("buffering events in memory") {
         cluster.ok_with(["secret", "create", &format!("s{made}"), "-"], b"v");
         made += 1;
     }
@@ -568,7 +567,7 @@ fn shutdown_with_a_full_disk_reports_the_number_of_lost_lines() {
     let lost = made + 1 - whole.filter(|line| line.contains("secret.create")).count();
     assert!(lost >= 2, "{written}");
     let said = format!(
-        "lost lines of its audit: the last lines of the audit ({lost}) could not be written to {}: No space left",
+        "lost audit events when it stopped: the last lines of the audit log ({lost}) could not be written to {}: No space left",
         newest.display()
     );
     assert!(log.contains(&said), "{log}");
@@ -600,7 +599,7 @@ fn a_manager_with_an_unwritable_audit_log_does_not_join() {
     disk.make_read_only();
     let mut refused = run(&token);
     assert_eq!(refused.wait().code(), Some(1));
-    assert!(refused.log().contains("cannot keep the audit in"), "{}", refused.log());
+    assert!(refused.log().contains("cannot open the audit log in"), "{}", refused.log());
     assert_eq!(cluster.ok(["manager", "ls", "-q"]).lines().count(), 1);
     disk.resize(1);
     // This start fails after the check of the audit log, because there is no token file. It must

@@ -119,7 +119,7 @@ fn each_manager_answers_after_the_job_the_grant_and_the_node_are_gone() {
             );
         }
         managers[1].stop(Signal::TERM);
-        assert_incomplete(&managers[0], "audit reads --secret payroll", "does not answer");
+        assert_incomplete(&managers[0], "audit reads --secret payroll", "is unreachable");
         wait_for_rows(&managers[0], &exposed, EXPOSED, &["db 1, 2 web no", "payroll 1 job yes"]);
         assert!(
             managers[0].refused(["audit", "exposed", "--node", "mistyped"]).contains("not found")
@@ -350,9 +350,9 @@ fn an_exposed_version_is_in_use_while_its_value_is_current_or_a_process_has_it()
     machine.rotate("pw", "known");
     expect("yes", "pw: version 3 has the same value as version 2");
     (0..KEPT_VERSIONS).for_each(|_| machine.rotate("pw", "known"));
-    expect("yes", "pw: all stored versions have one value");
+    expect("yes", "pw: all stored versions have the same value");
     machine.rotate("pw", "new");
-    expect("yes", "pw: something may still have version 2");
+    expect("yes", "pw: version 2 may still be in use");
     task.text(machine.secret_path("pw")).unwrap();
     expect("no", "");
 
@@ -427,7 +427,7 @@ fn a_removed_manager_hides_its_requests_and_the_reads_of_its_last_day() {
     let id =
         list.lines().find_map(|row| row.strip_prefix(&format!("{} ", gone.address()))).unwrap();
     gone.stop(Signal::TERM);
-    assert_incomplete(&managers[0], "audit changes --actor 0", "does not answer");
+    assert_incomplete(&managers[0], "audit changes --actor 0", "is unreachable");
     managers[0].ok(["manager", "rm", id]);
     assert_incomplete(&managers[0], "audit changes --actor 0", "a manager was removed");
     assert_eq!(managers[0].keyhole(["audit", "changes"]).code, 0);
@@ -493,10 +493,7 @@ fn reads_are_buffered_offline_and_logged_for_at_most_sixteen_names() {
     machine.node.stop(Signal::TERM);
     machine.cluster.resume();
     assert_eq!(
-        assert_incomplete(&machine.cluster, "audit reads", "is not connected")
-            .stdout
-            .lines()
-            .count(),
+        assert_incomplete(&machine.cluster, "audit reads", "is offline").stdout.lines().count(),
         1
     );
     machine.node.resume();
@@ -527,7 +524,7 @@ fn removed_files_and_damaged_lines_are_gaps_only_for_their_period() {
     assert_incomplete(&cluster, "audit changes", "has damaged lines");
     fs::remove_file(&first).unwrap();
     for words in ["audit changes", "audit reads", "audit exposed --service web", "audit unused"] {
-        assert_incomplete(&cluster, words, "no longer has its older files");
+        assert_incomplete(&cluster, words, "no longer has its older audit log files");
     }
     let said = assert_incomplete(&cluster, "audit changes", "complete only with --since").stderr;
     let since = said.split_once("--since ").unwrap().1.split_once(": ").unwrap().0;

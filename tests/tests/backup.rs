@@ -360,7 +360,7 @@ fn a_backup_requires_its_key_and_contains_no_plaintext() {
     };
     let phrase = passphrase(&cluster);
     let refused = restore(&["--identity-file", text(&theirs)]);
-    assert!(refused.contains("none of the identities opens it"), "{refused}");
+    assert!(refused.contains("none of the identities can decrypt it"), "{refused}");
     let refused = restore(&["--identity-file", text(&phrase)]);
     assert!(refused.contains("AGE-SECRET-KEY-1"), "{refused}");
     let refused = restore(&["--passphrase-file", text(&phrase)]);
@@ -396,7 +396,7 @@ fn a_backup_requires_its_key_and_contains_no_plaintext() {
     let args = ["--data-dir", text(&dir), "--passphrase-file", "-"];
     let args = ["cluster", "restore", "--from", text(&locked)].into_iter().chain(args);
     let refused = cluster.refused_with(args, b"wrong horse");
-    assert!(refused.contains("the passphrase does not open it"), "{refused}");
+    assert!(refused.contains("the passphrase is wrong"), "{refused}");
     assert!(!dir.exists(), "nothing is left");
 }
 
@@ -433,7 +433,7 @@ fn a_backup_can_be_checked_while_its_cluster_runs() {
     assert_eq!(cluster.ok(&check), format!("{found}{newer}"));
     assert_eq!(files(), before, "nothing is written");
     let wrong = cluster.refused_with(from.iter().chain(&["--passphrase-file", "-"]), b"wrong");
-    assert!(wrong.contains("the passphrase does not open it"), "{wrong}");
+    assert!(wrong.contains("the passphrase is wrong"), "{wrong}");
     let output = Cluster::start().keyhole(&check);
     assert_eq!((output.code, output.stdout), (0, found.clone()));
     assert!(output.stderr.contains("not compared") && output.stderr.contains("another cluster"));
@@ -602,10 +602,10 @@ fn a_restore_that_cannot_be_audited_creates_nothing() {
     let mut full = fs::File::create(&filler).unwrap();
     fs::remove_file(&filler).unwrap();
     while full.write_all(&[0; 4096]).is_ok() {}
-    refuse("nothing was restored: the last lines of the audit (1) could not be written");
+    refuse("nothing was restored: the last lines of the audit log (1) could not be written");
     drop(full);
     disk.make_read_only();
-    refuse("cannot keep the audit in");
+    refuse("cannot open the audit log in");
     disk.resize(1);
     cluster.ok(restore.iter().chain(&args));
     let lines = fs::read_to_string(data.join("audit/audit-000001.jsonl")).unwrap();
@@ -637,7 +637,7 @@ fn force_new_cluster_recovers_from_one_of_three_managers() {
     let run = ["manager", "run", "--force-new-cluster", "--listen", &address];
     let dirs = ["--socket", text(&socket), "--data-dir", text(&data)];
     let refused = managers[2].keyhole(run.iter().chain(&dirs));
-    assert!(refused.stderr.contains("a majority may still exist"), "{}", refused.stderr);
+    assert!(refused.stderr.contains("may still have a quorum"), "{}", refused.stderr);
     managers[2].resume();
     managers[2].ok(["secret", "ls"]);
     for manager in &mut managers {
@@ -646,7 +646,7 @@ fn force_new_cluster_recovers_from_one_of_three_managers() {
     let mut third = managers.pop().unwrap();
     third.resume_with(&["--force-new-cluster"]);
     assert!(!third.data().join("log-1").exists(), "the old cluster's log is gone");
-    assert!(third.manager().log().contains("is a cluster of its own now"));
+    assert!(third.manager().log().contains("is now the cluster's only manager"));
     assert_eq!(third.ok(["manager", "ls", "--format", "{{.Member}} {{.Role}}"]), "3 Voter\n");
     let names = third.ok(["secret", "ls", "--format", "{{.Name}}"]);
     for at in 0..20 {

@@ -194,7 +194,7 @@ fn classic_and_post_quantum_identities_decrypt_backups() {
         assert_restores(test_env, &backup, "--identity-file", &write_file(test_env, "key", saved));
     }
     let refused = cluster.refused(make([&recipient, CLASSIC[1]]));
-    assert!(refused.contains("make a backup for each kind"), "{refused}");
+    assert!(refused.contains("create a separate backup for each kind"), "{refused}");
     let refused = cluster.refused(make([CLASSIC[0]; 2]));
     assert!(refused.contains("recipient \"AGE-SECRET-K") && !refused.contains("1GQ9"), "{refused}");
 }

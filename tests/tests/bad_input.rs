@@ -218,7 +218,7 @@ fn oversized_messages_are_rejected() {
         assert_refused(
             operator.create_secret(request).await,
             Code::FailedPrecondition,
-            "does not open",
+            "cannot decrypt",
         );
         let name = huge.repeat(2);
         let request = v1::CreateSecretRequest { name, ..Default::default() };

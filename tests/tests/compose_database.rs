@@ -254,7 +254,7 @@ fn up_stops_if_the_administrator_cannot_log_in_and_a_crash_keeps_the_old_passwor
     );
     wait::until_within(STEP_TIMEOUT, "the rotator's verdict", || {
         let list = machine.ok("keyhole rotator ls --format '{{.Problem}}'");
-        list.contains("has yet to be healthy").then_some(()).ok_or(list)
+        list.contains("is not yet healthy").then_some(()).ok_or(list)
     });
     machine.ok("keyhole secret rollback --to 1 shop_db_login");
     project.wait_until_serving();

@@ -107,7 +107,7 @@ fn a_copy_of_a_running_manager_opens_only_as_a_new_cluster() {
     leave_a_torn_copy(&mut cluster);
     assert!(cluster.fails_to_start().contains("--force-new-cluster takes what is left"));
     cluster.resume_with(&["--force-new-cluster"]);
-    assert!(cluster.manager().log().contains("this folder lacks its last"));
+    assert!(cluster.manager().log().contains("this data directory is missing its last"));
     cluster.restart(Signal::KILL);
     assert_eq!(cluster.ok(["secret", "ls", "--format", "{{.Name}} {{.Version}}"]), "pw 1\n");
 }
@@ -122,7 +122,7 @@ fn a_refused_recovery_does_not_let_the_copy_vote() {
         let forced =
             ["manager", "run", "--force-new-cluster", "--listen=127.0.0.1:0", "--data-dir", &data];
         let output = managers[0].keyhole(forced);
-        assert!(output.stderr.contains("a majority may still exist"), "{}", output.stderr);
+        assert!(output.stderr.contains("may still have a quorum"), "{}", output.stderr);
     }
     assert!(managers[2].fails_to_start().contains("must not vote again"));
 }

@@ -24,10 +24,7 @@ fn a_node_unknown_to_a_lagging_manager_keeps_its_files() {
     others[1].resume();
     let behind = format!("{}: ", others[1].address());
     wait::until("the node to be put off by the one that is behind", || match trouble() {
-        reason
-            if reason.contains(&behind)
-                && reason.contains("this manager does not lead the cluster") =>
-        {
+        reason if reason.contains(&behind) && reason.contains("this manager is not the leader") => {
             Ok(())
         }
         reason => Err(reason),
@@ -158,7 +155,7 @@ fn a_manager_without_a_quorum_disconnects_its_nodes_and_tasks_keep_reading() {
     others(&mut managers, Signal::STOP);
     let trouble = || node.ok(["node", "status", "--format", "{{.Trouble}}"]);
     wait::until("the node to be sent away", || match trouble() {
-        reason if reason.contains("cut off from the other managers") => Ok(()),
+        reason if reason.contains("cannot reach a quorum") => Ok(()),
         reason => Err(reason),
     });
     assert_eq!(task.text(node.path("pw")).as_deref(), Ok("v"));

@@ -182,7 +182,9 @@ async fn client(shared: Arc<Shared>, seed: u64) -> History {
         let answered = match answer {
             // The manager was restarted and has a new key, so it cannot decrypt the value. Nothing
             // was done.
-            Err(Some(status)) if status.message().contains("does not open") => continue,
+            Err(Some(status)) if status.message().contains("cannot decrypt the value sent") => {
+                continue;
+            }
             // The manager tried several times, but other clients changed the service each time.
             // Nothing was done.
             Err(Some(status)) if status.code() == Code::Aborted => continue,

@@ -34,7 +34,7 @@ fn raising_the_level_enables_new_features_for_running_tasks() {
     let refused = cluster.refused(hidden);
     assert!(refused.contains("run 'keyhole cluster update --level 1'"), "{refused}");
     let refused = cluster.refused(["cluster", "update", "--level", "4"]);
-    assert!(refused.contains("which knows levels up to 3"), "{refused}");
+    assert!(refused.contains("which supports levels up to 3"), "{refused}");
     assert_eq!(level(), "0\n");
     cluster.ok(["cluster", "update", "--level", "1"]);
     assert_eq!(level(), "1\n");
@@ -58,8 +58,8 @@ fn raising_the_level_requires_every_manager() {
     second.stop(Signal::TERM);
     let raise = ["cluster", "update", "--level", "1"];
     let refused = cluster.refused(raise);
-    let missing = format!("({}) does not answer", second.address());
-    assert!(refused.contains(&missing) && refused.matches("answer").count() == 1, "{refused}");
+    let missing = format!("({}) is unreachable", second.address());
+    assert!(refused.contains(&missing) && refused.matches("unreachable").count() == 1, "{refused}");
     let version = |manager: &Cluster| {
         let list = cluster.ok(["manager", "ls", "--format", "{{.Address}}={{.Version}}"]);
         let address = format!("{}=", manager.address());

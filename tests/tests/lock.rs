@@ -150,7 +150,7 @@ fn an_unlock_key_is_used_only_after_an_operator_has_seen_it() {
         wait::until("all three to wait", || {
             let told = manager.ok(["cluster", "status"]);
             let waits = told.contains("databases keep their old keys until you view");
-            if waits && told.matches("waits for an operator to see").count() == 3 {
+            if waits && told.matches("until an operator views").count() == 3 {
                 Ok(())
             } else {
                 Err(told)
@@ -244,7 +244,7 @@ fn a_manager_that_missed_a_key_rotation_unlocks_with_the_previous_key() {
     assert!(line.contains("does not use the new keys"), "{named}");
     managers[1].resume_locked();
     let refused = managers[1].refused_with(["cluster", "unlock"], new.as_bytes());
-    assert!(refused.contains("it still opens with the previous key"), "{refused}");
+    assert!(refused.contains("use the previous key"), "{refused}");
     unlock(&managers[1], &old);
     wait_for_new_keys(&managers[0]);
     managers[1].stop(Signal::KILL);
@@ -317,7 +317,7 @@ fn force_new_cluster_works_after_unlocking() {
     let mut third = managers.pop().unwrap();
     third.resume_locked_with(&["--force-new-cluster"]);
     assert!(third.refused(["secret", "ls"]).contains("this manager is locked"));
-    assert!(!third.manager().log().contains("is a cluster of its own now"));
+    assert!(!third.manager().log().contains("is now the cluster's only manager"));
     unlock(&third, &key);
     let served = |third: &Cluster| {
         wait::until("its secret", || {

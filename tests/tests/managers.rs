@@ -159,7 +159,7 @@ fn demote_promote_and_remove_never_reuse_a_manager_number() {
     // A demoted manager has no vote and no keys. So it refuses the request, and refers to the other
     // managers.
     let refused = gone.refused(["secret", "ls"]);
-    assert!(refused.contains("was demoted and holds no keys; ask another one"), "{refused}");
+    assert!(refused.contains("was demoted and holds no keys; use another manager"), "{refused}");
     assert_eq!(gone.ok(["cluster", "status", "-f", "{{.Health}}"]), "ok\n");
     let mut gone = gone;
     gone.restart(Signal::TERM);
@@ -192,7 +192,7 @@ fn requests_that_would_lose_the_quorum_or_need_a_missing_one_are_refused() {
     let refused = only.refused(["manager", "rm", &only.address().to_string()]);
     assert!(refused.contains("the only one that votes"), "{refused}");
     let refused = only.refused(["manager", "transfer-leader"]);
-    assert!(refused.contains("no other manager"), "{refused}");
+    assert!(refused.contains("no other voting manager"), "{refused}");
     let refused = only.refused(["manager", "demote", "nobody"]);
     assert!(refused.contains("manager nobody not found"), "{refused}");
 
@@ -206,7 +206,7 @@ fn requests_that_would_lose_the_quorum_or_need_a_missing_one_are_refused() {
     assert!(refused.contains("would lose the quorum"), "{refused}");
     wait_for_field(&managers[at], &managers[lost], "{{.Status}}", "Unreachable");
     let status = managers[at].ok(["cluster", "status", "-f", "{{.Health}}"]);
-    assert_eq!(status, "voting managers out of reach: 1; the cluster can lose 0 more\n");
+    assert_eq!(status, "unreachable voting managers: 1; the cluster can lose 0 more\n");
     for verb in ["rm", "demote"] {
         let refused = managers[at].refused(["manager", verb, &address]);
         assert!(refused.contains("would lose the quorum"), "{refused}");
@@ -219,7 +219,7 @@ fn requests_that_would_lose_the_quorum_or_need_a_missing_one_are_refused() {
     assert!(started.elapsed() < Duration::from_secs(20));
     wait::until("the loss to be seen", || {
         match managers[at].ok(["cluster", "status", "-f", "{{.Health}}"]) {
-            health if health.contains("no quorum") || health.contains("no manager leads") => Ok(()),
+            health if health.contains("no quorum") || health.contains("no leader:") => Ok(()),
             health => Err(health),
         }
     });
@@ -430,7 +430,7 @@ fn a_manager_that_was_offline_catches_up() {
     // other managers have a line for each of these changes.
     let verified =
         managers[by].ok(["audit", "verify", "--data-dir", managers[away].data().to_str().unwrap()]);
-    let skipped = "came in a snapshot: other managers' audits have them";
+    let skipped = "came in a snapshot: see the other managers' audit logs";
     assert!(verified.contains(skipped), "{verified}");
     let other =
         managers[by].ok(["audit", "verify", "--data-dir", managers[by].data().to_str().unwrap()]);
@@ -618,7 +618,7 @@ fn demote_and_rm_report_when_the_vote_is_still_needed() {
         });
         assert!(told.contains("its vote still counts: keep it running"), "{told}");
         if verb == "demote" {
-            assert!(told.contains("`manager ls` shows it as a learner"), "{told}");
+            assert!(told.contains("'keyhole manager ls' shows it as a learner"), "{told}");
             wait_for_field(&managers[0], &managers[1], "{{.Role}}", "Learner");
             managers[1].stop(Signal::KILL);
         } else {
@@ -748,6 +748,6 @@ fn a_leader_whose_large_packets_are_dropped_is_replaced() {
     wait::until("a report", || {
         let health = other.keyhole(["cluster", "status", "--check"]).stdout;
         assert!(!health.contains("remove"), "{health}");
-        health.contains("out of reach: 1").then_some(()).ok_or(health)
+        health.contains("unreachable voting managers: 1").then_some(()).ok_or(health)
     });
 }

@@ -197,7 +197,7 @@ fn readiness_reflects_whether_a_manager_can_write() {
     };
     tolerance(&addresses, 1);
     managers[2].stop(Signal::KILL);
-    assert_check(&managers[0], 1, "out of reach: 1");
+    assert_check(&managers[0], 1, "unreachable voting managers: 1");
     tolerance(&addresses[..2], 0);
     wait_for_readiness(addresses[0], 200, "ok");
 

@@ -187,7 +187,7 @@ fn manager_checkpoints_reveal_a_truncated_or_rewritten_node_audit_log() {
     );
 
     let found = problem_after(&machine, "opens.jsonl", &checkpoints, |lines| drop(lines.pop()));
-    assert!(found.contains("cut off: the files end"), "{found}");
+    assert!(found.contains("truncated: the files end"), "{found}");
     let found = problem_after(&machine, "opens.jsonl", &checkpoints, |lines| {
         let mut before = head(&lines[0]);
         for line in &mut lines[1..] {

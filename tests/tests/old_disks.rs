@@ -40,7 +40,7 @@ fn a_manager_that_is_ahead_of_the_others_stops_and_keeps_its_data() {
     managers[1].ok_with(["secret", "create", "after", "-"], b"v");
 
     managers[0].resume();
-    let ahead = "this manager has changes that the other managers lack";
+    let ahead = "this manager has changes that the other managers are missing";
     wait::until("the manager to stop", || match managers[0].keyhole(["cluster", "status"]) {
         output if output.code == 1 && output.stderr.contains(ahead) => Ok(()),
         output => Err(format!("{output:?}")),
@@ -135,7 +135,11 @@ fn a_manager_with_diverged_state_is_reported() {
     for via in [0, 2] {
         let odd = if via == 2 { "manager 1" } else { "manager 3" };
         wait::until("the difference to show", || match health(&managers[via]) {
-            told if told.starts_with(&format!("{odd} has other secrets or settings")) => Ok(()),
+            told if told.starts_with(&format!("{odd} and "))
+                && told.contains("have different secrets or settings") =>
+            {
+                Ok(())
+            }
             told => Err(told),
         });
     }

@@ -293,7 +293,7 @@ fn reports_missing_and_locked_managers() {
         managers[leader].ok(command.split(' ').skip(1))
     };
     managers[(leader + 1) % 3].stop(Signal::KILL);
-    wait_for_problem(&managers, "cluster", "CLUSTER voting managers out of reach", 1);
+    wait_for_problem(&managers, "cluster", "CLUSTER unreachable voting managers", 1);
     let list = wait_for_problem(&managers, "manager_away", "does not answer", 1);
     assert_eq!(list.matches("Unreachable").count(), 1, "{list}");
     managers[(leader + 2) % 3].stop(Signal::KILL);
@@ -370,7 +370,7 @@ fn reports_a_key_file_that_would_not_open_the_database() {
     let old = std::fs::read(&key_file).unwrap();
     fixture.run_remedy("keyhole cluster rotate-store-keys --wait");
     std::fs::write(&key_file, old).unwrap();
-    let command = fixture.wait_for_problem("next_start", "does not open its database");
+    let command = fixture.wait_for_problem("next_start", "does not decrypt its database");
     let health = fixture.machine.cluster.keyhole(["cluster", "status", "--check"]);
     assert_eq!((health.code, &*health.stdout), (1, "manager 1 must not be restarted yet\n"));
     fixture.run_remedy(&command);

@@ -101,6 +101,6 @@ fn prune_removes_only_this_files_services_and_a_field_can_move_between_services(
         let output = apply(cluster, "c.toml", &exported, &[]);
         assert!(output.code == 0 && !output.stdout.contains("updated"), "{output:?}");
         let output = apply(cluster, "c.toml", &exported, &["--prune"]);
-        assert!(output.stderr.contains("give it name"), "{output:?}");
+        assert!(output.stderr.contains("add name"), "{output:?}");
     }
 }

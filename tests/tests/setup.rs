@@ -181,7 +181,7 @@ fn status_detects_settings_that_would_break_the_next_start() {
     machine.ok("cp /etc/default/keyhole /tmp/clean && systemctl disable -q keyhole-manager");
     machine.ok("echo KEYHOLE_MANAGER_RUN_KEK_FILE=/key/kek >> /etc/default/keyhole");
     machine.ok("echo KEYHOLE_MANAGER_RUN_LISTNE=:1 >> /etc/default/keyhole");
-    shows("its settings now name the key file /key/kek");
+    shows("it is now configured with the key file /key/kek");
     shows("did you mean KEYHOLE_MANAGER_RUN_LISTEN");
     machine.ok("cp /tmp/clean /etc/default/keyhole");
     machine.wait_until("a healthy cluster", "keyhole cluster status --check");

@@ -266,7 +266,7 @@ fn secrets_can_be_removed_on_a_disk_without_room_for_a_snapshot() {
     cluster.create_secrets((0..34).map(|number| format!("s{number}")), &[7; 500_000]);
     wait::until("the manager to say what is missing", || {
         let status = cluster.ok(["cluster", "status"]);
-        if status.contains("its log grows, because there is no space") {
+        if status.contains("its Raft log is growing, because there is no space") {
             Ok(())
         } else {
             Err(status)
@@ -289,7 +289,7 @@ fn removing_secrets_frees_a_log_that_has_grown_into_the_reserve() {
             .unwrap()
     };
     let mut names = Vec::new();
-    while free() >= 11 || !cluster.ok(["cluster", "status"]).contains("its log grows") {
+    while free() >= 11 || !cluster.ok(["cluster", "status"]).contains("its Raft log is growing") {
         names.push(format!("s{}", names.len()));
         cluster.create_secrets(names.last().cloned(), &[7; 500_000]);
     }

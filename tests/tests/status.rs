@@ -132,7 +132,7 @@ fn any_manager_reports_unreachable_peers() {
     });
     assert_eq!(away["Manager"], true);
     let text = one.ok(["status"]);
-    assert!(text.contains("\nCLUSTER        voting managers out of reach: "), "{text}");
+    assert!(text.contains("\nCLUSTER        unreachable voting managers: "), "{text}");
 }
 
 #[test]

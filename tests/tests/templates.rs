@@ -189,7 +189,7 @@ fn a_program_still_counts_after_its_service_has_moved_to_a_template_or_a_field()
     task.text(machine.secret_path("db")).unwrap();
     write(cluster, "conf", "KEY={{ secret `key` }}");
     machine.update("web", &["--secret-rm", "db", "--secret-add", "source=db,field=user"]);
-    for (secret, reason) in [("key", "whose inputs are not known"), ("db", "has version 1")] {
+    for (secret, reason) in [("key", "unknown versions of its inputs"), ("db", "has version 1")] {
         let waited = failed_wait(cluster, secret, DB);
         assert!(waited.contains(reason), "{waited}");
     }

@@ -59,33 +59,34 @@ fn an_offline_manager_is_reported_with_the_reason() {
     let address = off.address().to_string();
     let before = leader.manager().log().lines().count();
     off.stop(Signal::KILL);
-    let line = wait_for_log(leader, &[&address, "is out of reach since 2", "connection refused"]);
+    let line =
+        wait_for_log(leader, &[&address, "has been unreachable since 2", "connection refused"]);
     assert!(line.contains(" WARN ") && line.contains("manager "), "{line}");
     for by in [&*leader, &*follower] {
-        wait_for_problem(by, &["the leader does not reach it: connection refused"]);
+        wait_for_problem(by, &["the leader cannot reach it: connection refused"]);
     }
     off.resume();
-    wait_for_log(leader, &[&address, "is back"]);
+    wait_for_log(leader, &[&address, "is reachable again"]);
     let log = leader.manager().log();
     let new: Vec<_> = log.lines().skip(before).collect();
     assert!(new.len() <= 4, "{new:#?}");
     // Every manager logs the new leader.
     leader.stop(Signal::KILL);
     let address = leader.address().to_string();
-    wait_for_log(follower, &[&address, "leads now"]);
+    wait_for_log(follower, &[&address, "is now the leader"]);
     let at = Cluster::leader(&managers[1..]) + 1;
     let address = managers[at].address().to_string();
     managers[1..]
         .iter_mut()
-        .for_each(|manager| drop(wait_for_log(manager, &[&address, "leads now"])));
-    wait_for_log(&mut managers[at], &["is out of reach since 2"]);
+        .for_each(|manager| drop(wait_for_log(manager, &[&address, "is now the leader"])));
+    wait_for_log(&mut managers[at], &["has been unreachable since 2"]);
     // Without a quorum, the last manager reports which managers are missing.
     let mut last = managers.remove(3 - at);
     managers[1].stop(Signal::KILL);
-    wait_for_log(&mut last, &[&address, "is out of reach since 2", "connection refused"]);
+    wait_for_log(&mut last, &[&address, "has been unreachable since 2", "connection refused"]);
     wait_for_problem(
         &last,
-        &["no leader is in reach", "does not reach this one: connection refused"],
+        &["can reach neither a leader", "nor this manager: connection refused"],
     );
 }
 
@@ -100,13 +101,13 @@ fn clock_skew_is_reported() {
     let address = wrong.address().to_string();
     wait_for_log(
         leader,
-        &[&address, "is out of reach since 2", "check the clocks of both machines"],
+        &[&address, "has been unreachable since 2", "check the clocks of both machines"],
     );
     wait_for_problem(leader, &["check the clocks of both machines"]);
     let address = leader.address().to_string();
     wait_for_log(
         wrong,
-        &[&address, "is out of reach since 2", "check the clocks of both machines"],
+        &[&address, "has been unreachable since 2", "check the clocks of both machines"],
     );
 }
 

@@ -136,7 +136,7 @@ fn assert_auto_unlock_after_key_changes(managers: &mut [Cluster], mut cut_power:
     managers[0].ok(["cluster", "rotate-store-keys"]);
     restart(managers);
     let told = managers[0].keyhole(["status", "--format", "json"]).stdout;
-    assert!(told.contains("until then, the previous key opens it"), "{told}");
+    assert!(told.contains("keeps the previous key until"), "{told}");
     let third = managers[2].address().to_string();
     for change in [&[][..], &["cluster", "shred"], &["manager", "demote", &third]] {
         if !change.is_empty() {
@@ -294,9 +294,9 @@ fn a_broken_program_is_reported_and_the_unlock_key_still_works() {
         (r#"echo "{\"error\": \"oops $(rev)\"}"; exit 1"#, "unwrap' failed: oops ..."),
         (
             "echo PIN swordfish $(rev) >&2; exit 3",
-            "failed: run it by hand to see why (exit status: 3)",
+            "failed: run it manually to see why (exit status: 3)",
         ),
-        ("exec sleep 100", "unwrap' has not answered yet"),
+        ("exec sleep 100", "unwrap' has not responded yet"),
     ] {
         cluster.stop(Signal::KILL);
         write_program(&test_env, script);
@@ -315,13 +315,13 @@ fn a_key_is_not_used_unless_the_program_can_unwrap_it() {
     let test_env = Arc::new(TestEnv::new());
     let (mut cluster, _) = single_manager(&test_env, &write_program(&test_env, "exec rev"));
     for (wrap, reason) in
-        [("cat", "printed the key in clear"), ("rev | cut -c2-", "printed no unlock key")]
+        [("cat", "printed the key in plain text"), ("rev | cut -c2-", "printed no unlock key")]
     {
         write_program(&test_env, &format!("if [ $1 = wrap ]; then {wrap}; else rev; fi"));
         cluster.ok(["cluster", "unlock-key", "--rotate"]);
         wait::until("the status", || {
             let told = cluster.keyhole(["status", "--format", "json"]).stdout;
-            (told.contains("it would stay locked") && told.contains(reason))
+            (told.contains("auto-unlock would fail") && told.contains(reason))
                 .then_some(())
                 .ok_or(told)
         });
