@@ -119,7 +119,7 @@ class Seed:
                 time.sleep(delay)
                 self.faults.inject(kind)
         code, output = waiting.result()
-        while code != 0 and self.faults.count != faults and "to go back" not in output:
+        while code != 0 and self.faults.count != faults and "to roll back" not in output:
             with self.faults.lock:
                 faults = self.faults.count
             code, output = self.cluster.attempt(wait)

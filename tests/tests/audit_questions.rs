@@ -298,7 +298,7 @@ fn operator_exposure_includes_values_reachable_through_their_templates_and_nodes
     let notes = query(cluster, "audit exposed --operator bob", EXPOSED).stderr;
     assert!(
         notes.starts_with(
-            "as writer for *, bob could reach 5 of today's 5 secrets\ntheir changes still apply"
+            "as writer for *, bob could access 5 of today's 5 secrets\nthis operator's changes still apply"
         ),
         "{notes}"
     );
@@ -326,7 +326,7 @@ fn operator_exposure_includes_values_reachable_through_their_templates_and_nodes
     wait_for_rows(cluster, &later, EXPOSED, &["zoned 1, 2 jobchanged its node yes"]);
     ann.ok(&["cluster", "join-token", "worker"]);
     let notes = query(cluster, &later, EXPOSED).stderr;
-    assert!(notes.contains("join-token --rotate worker"), "{notes}");
+    assert!(notes.contains("join-token --rotate node"), "{notes}");
 }
 
 #[test]

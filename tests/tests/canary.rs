@@ -158,7 +158,7 @@ fn a_held_canary_has_its_rendered_templates_and_reaches_no_other_task() {
         machine
             .cluster
             .refused(["service", "create", "pins", "--secret", "source=pw,version=2"])
-            .contains("on trial")
+            .contains("is a canary version")
     );
     machine.cluster.ok(["secret", "rollback", "--wait", "user"]);
     assert_eq!(canary.text(&url).as_deref(), Ok("a:one:a"));
@@ -324,11 +324,11 @@ fn only_the_restarted_unit_inherits_the_canary() {
 
     systemd.ok("systemctl stop slow");
     wait::until("the canary's end", || match systemd.run("keyhole status | tr -s '\\n ' ' '") {
-        output if output.stdout.contains("perhaps because of it") => Ok(()),
+        output if output.stdout.contains("perhaps because of this version") => Ok(()),
         output => Err(output.stdout),
     });
     let template = "echo '{{ secret `pw` }}' | keyhole secret apply --template env -";
-    assert_output(&systemd.run(template), 0, "this ends the trial of pw");
+    assert_output(&systemd.run(template), 0, "this cancels the canary of pw");
     assert!(!systemd.ok("keyhole secret history pw").contains("failed"), "it has had no verdict");
 }
 

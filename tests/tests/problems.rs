@@ -110,8 +110,8 @@ fn reports_tasks_without_files_and_offline_nodes() {
     fixture.wait_until_healthy();
 
     fixture.machine.node.stop(Signal::TERM);
-    let tasks = fixture
-        .run_remedy(&fixture.wait_for_problem("node_away", "is not connected, so its tasks"));
+    let tasks =
+        fixture.run_remedy(&fixture.wait_for_problem("node_away", "is offline, so its tasks"));
     assert!(tasks.contains("jobs"), "{tasks}");
     fixture.machine.node.resume();
     fixture.wait_until_healthy();
@@ -156,7 +156,7 @@ fn reports_tasks_that_crash_after_a_rotation() {
     fixture.wait_for_problem("tasks_end", "TASKS END jobs");
     fixture.machine.node.ok(["node", "reload"]);
     fixture.run_remedy(
-        &fixture.wait_for_problem("tasks_end", "TASKS END jobs after a change of pw, sh, pid"),
+        &fixture.wait_for_problem("tasks_end", "TASKS END jobs after pw changed, sh, pid"),
     );
     fixture
         .wait_for_problem("tasks_end", "this clears when its tasks have been healthy for a minute");
@@ -177,16 +177,17 @@ fn reports_quota_backup_and_unused_secrets() {
     let unused = wait_for_problem(cluster, fixture.metrics, "not_used", "NOT USED large", 0);
     fixture.run_remedy(&unused);
     cluster.ok(["cluster", "update", "--quota", "1MiB"]);
-    fixture.run_remedy(&fixture.wait_for_problem("quota", "QUOTA 97% of it is used"));
+    fixture
+        .run_remedy(&fixture.wait_for_problem("quota", "QUOTA 97% of the storage quota is used"));
     wait_for_problem(cluster, fixture.metrics, "not_used", "NOT USED large", 0);
 
     let file = fixture.machine.node.test_env().dir().join("ci").display().to_string();
     cluster.ok(["operator", "create", "ci", "--role", "writer", "--out", &file]);
     cluster.ok(["cluster", "ca", "--rotate"]);
     fixture.run_remedy(
-        &fixture.wait_for_problem("backup", "BACKUP the last one is older than the root CA"),
+        &fixture.wait_for_problem("backup", "BACKUP the last backup is older than the root CA"),
     );
-    let command = fixture.wait_for_problem("ends_soon", "it ends with the previous root CA");
+    let command = fixture.wait_for_problem("ends_soon", "expires with the previous root CA");
     assert_eq!(command, "keyhole operator renew");
 }
 
@@ -240,16 +241,10 @@ fn reports_overdue_rotations_a_missing_rotator_and_an_expiring_token() {
     );
     manager.set_days(1);
     manager.restart(Signal::TERM);
-    wait_for_problem(
-        &manager,
-        metrics,
-        "rotation",
-        "ROTATION api a new credential is 23 h late",
-        1,
-    );
+    wait_for_problem(&manager, metrics, "rotation", "ROTATION api the rotation is 23 h overdue", 1);
     rotator.terminate();
     manager.restart(Signal::TERM);
-    wait_for_problem(&manager, metrics, "rotation", "ROTATION api no rotator looks after it", 1);
+    wait_for_problem(&manager, metrics, "rotation", "ROTATION api no running rotator manages", 1);
 }
 
 #[test]
@@ -263,7 +258,7 @@ fn reports_a_shred_that_needs_attention() {
         Cluster::start_with(test_env, &["--metrics", &metrics.to_string(), "--kek-file", &key]);
     keys.make_read_only();
     manager.keyhole(["cluster", "shred"]);
-    for (kind, line) in [("shred", "SHRED it is not finished"), ("store", "STORE")] {
+    for (kind, line) in [("shred", "SHRED shredding is not finished"), ("store", "STORE")] {
         assert_eq!(wait_for_problem(&manager, metrics, kind, line, 1), "keyhole cluster status");
     }
     assert!(manager.ok(["cluster", "status"]).contains("waits"));
@@ -294,7 +289,7 @@ fn reports_missing_and_locked_managers() {
     };
     managers[(leader + 1) % 3].stop(Signal::KILL);
     wait_for_problem(&managers, "cluster", "CLUSTER unreachable voting managers", 1);
-    let list = wait_for_problem(&managers, "manager_away", "does not answer", 1);
+    let list = wait_for_problem(&managers, "manager_away", "is unreachable", 1);
     assert_eq!(list.matches("Unreachable").count(), 1, "{list}");
     managers[(leader + 2) % 3].stop(Signal::KILL);
     let list = wait_for_problem(&managers, "no_quorum", "CLUSTER", 2);

@@ -125,7 +125,8 @@ fn readers_are_known_after_a_restart_and_unknown_while_their_node_is_offline() {
     wait_for_state(&machine, "outdated", &format!("sh, pid {}", child.pid()));
     let all = machine.cluster.ok(["status"]);
     assert!(all.contains("STILL IN USE   pw"), "{all}");
-    assert!(all.contains("uses version 1 of 2"), "{all}");
+    let words = Vec::from_iter(all.split_whitespace()).join(" ");
+    assert!(words.contains("still uses version 1; version 2 has been current"), "{all}");
     child.kill();
 }
 

@@ -55,7 +55,7 @@ fn a_rolling_restart_of_units_halts_at_the_first_failure() {
     wait_for_log(&systemd, "log", "one one stop two stop two");
     systemd.wait_until(
         "the report",
-        "keyhole status --format json | grep 'neither a unit nor a container'",
+        "keyhole status --format json | grep 'neither a systemd unit nor a container'",
     );
     wait_for_log(&systemd, "typed", "one");
 

@@ -200,7 +200,7 @@ fn no_login_fails_while_a_password_rotates_and_the_old_one_is_refused() {
     }
     assert!(shop.close(clients) > client_count * rotations);
     let back = shop.machine.cluster.refused(["secret", "rollback", "db"]);
-    assert!(back.contains("was ended at its source"), "{back}");
+    assert!(back.contains("was revoked at its source"), "{back}");
 }
 
 /// One client reads only a template, and the other one takes user and password from a file each.
@@ -250,7 +250,7 @@ fn template_clients_never_fail_to_log_in_and_keep_their_old_password_while_they_
     });
     assert!(shop.close(clients) > 10);
     let pinned = cluster.refused(["service", "create", "old", "--secret", "source=url,version=1"]);
-    assert!(pinned.contains("was ended at its source"), "{pinned}");
+    assert!(pinned.contains("was revoked at its source"), "{pinned}");
 }
 
 /// A rotator that died has to leave no trace. The pauses let it die at other steps each time.

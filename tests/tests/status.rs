@@ -41,9 +41,9 @@ fn certificate_expiry_follows_the_current_version() {
     let row = text.lines().find(|line| line.starts_with("ENDS SOON")).unwrap();
     assert!(row.starts_with("ENDS SOON      tls   in 9 days, 20"), "{text}");
     assert!(row.ends_with("; shop uses it:"), "{text}");
-    let unused = "NOT USED       old_token: no service has it: keyhole secret inspect old_token\n";
+    let unused = "NOT USED       old_token: no service uses it: keyhole secret inspect old_token\n";
     assert!(text.ends_with(unused), "{text}");
-    assert!(text.contains("\nBACKUP         there is none"), "{text}");
+    assert!(text.contains("\nBACKUP         no backup is recorded"), "{text}");
 
     // Without --force, this would be a broken pair, whose old certificate keeps its warning.
     with(&["secret", "rotate", "--force", "tls", "-"], "no certificate");
@@ -168,7 +168,7 @@ fn a_scoped_operator_is_told_that_the_output_is_filtered() {
         (output.code, output.stdout.as_str()),
         (
             0,
-            "0 nodes\nNOT USED       web-tls: you see no service that has it:\n\
+            "0 nodes\nNOT USED       web-tls: no service that you can see uses it:\n\
              \x20              keyhole secret inspect web-tls\n\
              There is more that your role or scope does not show\n"
         ),

@@ -193,7 +193,7 @@ fn an_item_changes_in_one_command_and_a_rollback_holds_until_it_does() {
     );
 
     cluster.ok(["secret", "rollback", "shop.db.password"]);
-    assert!(shop.status().contains("SYNC NOTE shop.db.password it was rolled back"));
+    assert!(shop.status().contains("SYNC NOTE shop.db.password was rolled back"));
     let by_rotator = || audit().matches(r#""name":"rotator""#).count();
     let before = by_rotator();
     shop.whole_run();
@@ -250,7 +250,7 @@ fn no_answer_removes_or_empties_a_secret() {
     let mut machine = shop.machine;
     machine.cluster.restart(rustix::process::Signal::KILL);
     machine.wait_until("the problem", || {
-        machine.cluster.keyhole(["status"]).stdout.contains("no rotator follows its store")
+        machine.cluster.keyhole(["status"]).stdout.contains("no rotator syncs from this")
     });
 }
 

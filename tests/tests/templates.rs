@@ -116,8 +116,8 @@ fn a_refused_command_changes_nothing() {
         ),
         ("secret apply --template bad -", "{{ secret `app.env` }}", "cannot be an input"),
         ("secret apply --template key -", "text", "is or was made from it"),
-        ("secret rotate app.env -", "hunter2", "is made from a template"),
-        ("secret rollback app.env", "", "is made from a template"),
+        ("secret rotate app.env -", "hunter2", "is rendered from a template"),
+        ("secret rollback app.env", "", "is rendered from a template"),
         ("secret rm key", "", "input of the following template(s): app.env"),
         (
             "service create api --secret source=db,field=user --secret source=db,field=nosuch",
@@ -159,7 +159,7 @@ fn reading_a_result_counts_as_reading_its_inputs() {
     assert_eq!([state("key"), state("db")], ["app.env 2 outdated\n", "app.env 1 current\n"]);
     let status = cluster.keyhole(["status"]).stdout;
     assert!(
-        status.contains("STILL IN USE   key") && !status.contains("no service has"),
+        status.contains("STILL IN USE   key") && !status.contains("no service uses"),
         "{status}"
     );
     let waited = failed_wait(cluster, "key", "3");
@@ -341,9 +341,10 @@ fn a_program_gets_its_variables_and_is_only_reported_if_nothing_would_restart_it
     machine.rotate("key", "2");
     wait::until("the status", || {
         let status = machine.cluster.keyhole(["status", "--format", "json"]).stdout;
-        (status.contains("neither a unit nor a container") && status.contains("still_in_use"))
-            .then_some(())
-            .ok_or(status)
+        (status.contains("neither a systemd unit nor a container")
+            && status.contains("still_in_use"))
+        .then_some(())
+        .ok_or(status)
     });
     assert_eq!(app.exit_status(), None);
 }

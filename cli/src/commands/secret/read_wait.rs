@@ -210,7 +210,7 @@ impl PollResult {
             // Without rollouts, the cluster may be below level 3, where a rollback takes one secret.
             self.previous
                 .chunks(1)
-                .map(|target| format!("to go back: {}", rollback_command(target)))
+                .map(|target| format!("to roll back: {}", rollback_command(target)))
                 .collect()
         } else {
             self.rollout_advice
