@@ -255,9 +255,9 @@ fn requests_in_a_newer_format_are_rejected() {
     let machine = &fixture.machine;
     let address = machine.cluster.address().to_string();
     let reason = concat!(
-        "format 7, and this keyhole ",
+        "format 7, but the server runs keyhole ",
         env!("CARGO_PKG_VERSION"),
-        " reads formats up to 1: upgrade it"
+        " and supports only formats up to 1; upgrade the server"
     );
     runtime().block_on(async {
         let mut operator = OperatorClient::new(connect_unix(machine.cluster.socket()).await);

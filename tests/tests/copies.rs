@@ -105,7 +105,7 @@ fn leave_a_torn_copy(cluster: &mut Cluster) {
 fn a_copy_of_a_running_manager_opens_only_as_a_new_cluster() {
     let mut cluster = Cluster::start();
     leave_a_torn_copy(&mut cluster);
-    assert!(cluster.fails_to_start().contains("--force-new-cluster takes what is left"));
+    assert!(cluster.fails_to_start().contains("--force-new-cluster recovers the remaining data"));
     cluster.resume_with(&["--force-new-cluster"]);
     assert!(cluster.manager().log().contains("this data directory is missing its last"));
     cluster.restart(Signal::KILL);

@@ -361,7 +361,7 @@ fn reports_an_unreachable_manager_at_the_first_join() {
     cluster.stop(Signal::TERM);
     let mut node = Daemon::start(&test_env, "node", command);
     let line = node.wait_for_word("waiting");
-    assert_mentions(&line, &[&address, "connection refused", "stopped, waits to be unlocked"]);
+    assert_mentions(&line, &[&address, "connection refused", "stopped, is waiting to be unlocked"]);
     cluster.resume();
     node.wait_for_word("ready");
 }

@@ -248,6 +248,9 @@ fn template_clients_never_fail_to_log_in_and_keep_their_old_password_while_they_
         problem if problem.contains("1 program still has it") => Ok(()),
         problem => Err(problem),
     });
+    let operator = shop.at("rotator.operator");
+    let checked = node.keyhole(["rotator", "check", "--file", &file, "--operator", &operator]);
+    assert!(checked.code == 0 && checked.stdout.contains("login test skipped"), "{checked:?}");
     assert!(shop.close(clients) > 10);
     let pinned = cluster.refused(["service", "create", "old", "--secret", "source=url,version=1"]);
     assert!(pinned.contains("was revoked at its source"), "{pinned}");
@@ -507,8 +510,8 @@ fn status_shows_the_login_of_the_old_role_until_it_is_revoked() {
         shop.machine.node.keyhole([&words, &host[..], &files[..], more].concat())
     };
     for (wrong, wanted) in [
-        (["--like=sh'op", "--sslmode=require"], "wrong --like"),
-        (["--like=shop", "--sslrootcert=ca.pem"], "--sslrootcert is relative"),
+        (["--like=sh'op", "--sslmode=require"], "invalid --like"),
+        (["--like=shop", "--sslrootcert=ca.pem"], "--sslrootcert must be an absolute path"),
     ] {
         let output = add(&wrong);
         assert!(output.code != 0 && output.stderr.contains(wanted), "{}", output.stderr);

@@ -98,7 +98,7 @@ fn vault_remains_the_source_of_truth_through_deletions_and_sealing() {
     assert_output(&import(&shop, "vault path=secret/shop/"), 0, "once.app.mail.nothing is empty");
     assert_eq!(shop.versions(), "once.app.mail.hosts 1, once.db.password 1, once.db.user 1");
     assert_eq!(shop.value("once.app.mail.hosts").unwrap(), r#"{"a":[1]}"#);
-    assert_output(&import(&shop, "vault path=secret/shop ca=/dev/null"), 1, "no certificate");
+    assert_output(&import(&shop, "vault path=secret/shop ca=/dev/null"), 1, "no PEM certificate");
 
     let _rotator = shop.start();
     shop.wait_for_value("shop.db.password", "b");
@@ -252,7 +252,11 @@ fn a_sops_file_syncs_and_numeric_values_are_flagged() {
     assert_output(&import(&shop, "sops path=crlf.env"), 0, "ends with CR");
     assert_output(&import(&shop, "sops path=two.yaml"), 1, "several YAML documents");
     assert_output(&import(&shop, "sops path=plain.yaml"), 1, "not encrypted");
-    assert_output(&import(&shop, "sops path=shop.yaml admin=/dev/null HOME=x"), 1, "no setting");
+    assert_output(
+        &import(&shop, "sops path=shop.yaml admin=/dev/null HOME=x"),
+        1,
+        "unknown setting",
+    );
     shop.configure(&format!(
         "source = 'sops'\npath = '{}'\nadmin = '{}'",
         shop.path("shop.yaml"),
@@ -427,7 +431,7 @@ fn kubernetes_secrets_sync_from_a_namespace() {
     let _api = server(&shop, &start, "kubectl create namespace shop");
     shell(&shop, "kubectl -n shop create secret generic db --from-literal user=a --from-literal password=b
         kubectl -n shop create secret generic release --type helm.sh/release.v1 --from-literal release=x");
-    assert_output(&import(&shop, "kubernetes namespace=shopp"), 1, "no such Secret");
+    assert_output(&import(&shop, "kubernetes namespace=shopp"), 1, "no matching Secret");
     assert_eq!(
         import(&shop, "kubernetes namespace=shop").stdout,
         "once.db.password: created, version 1\nonce.db.user: created, version 1\n"

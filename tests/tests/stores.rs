@@ -234,12 +234,14 @@ fn no_answer_removes_or_empties_a_secret() {
     ]);
     shop.wait_for_value("shop.z", "5");
     shop.wait_for_problem("item no name: shop.no name: invalid secret name");
-    shop.wait_for_problem("shop.a.y is gone from its item or empty, and keeps its value; 1 more");
+    shop.wait_for_problem(
+        "shop.a.y is missing or empty in the external store, so it keeps its last value; 1 more",
+    );
     shop.offer(&[
         item("a", "3", &[("x", "1"), ("y", "2")]),
         json!({"name": "z", "error": "no right"}),
     ]);
-    shop.wait_for_problem("item z: no right; item b/c is gone from the store");
+    shop.wait_for_problem("item z: no right; item b/c is missing from the external store");
     shop.write("page", "rubbish");
     shop.wait_for_problem("it is not JSON");
     assert_eq!(shop.versions(), "shop.a.x 1, shop.a.y 1, shop.b.c 1, shop.z 1");
@@ -332,7 +334,7 @@ fn an_import_creates_ordinary_secrets_and_replaces_only_with_force() {
         (output.code, output.stdout.as_str()),
         (0, "shop.A: created, version 1\nshop.B: created, version 1\n")
     );
-    assert_eq!(output.stderr, "keyhole: warning: -, line 2: DSN is empty, and was left out\n");
+    assert_eq!(output.stderr, "keyhole: warning: -, line 2: DSN is empty and was skipped\n");
     assert_eq!(shop.value("shop.B").unwrap(), "1\n2");
     let output = import("", "C=1\nA=pa$word");
     assert!(
@@ -413,7 +415,7 @@ fn a_change_whose_results_exceed_one_command_is_split_with_a_warning() {
     }
     let output = adopt(&"2".repeat(500_000));
     assert!(
-        output.code == 0 && output.stderr.contains("do not fit into one command"),
+        output.code == 0 && output.stderr.contains("too large to apply atomically"),
         "{output:?}"
     );
     assert!(shop.versions().ends_with("shop.a 2, shop.b 2"));

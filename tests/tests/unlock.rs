@@ -421,7 +421,7 @@ fn a_locked_manager_is_not_described_as_stopped() {
     wait::until("a word of the lock", || {
         let status = managers[0].keyhole(["status", "--format", "json"]).stdout;
         let trouble = managers[0].keyhole(["manager", "ls", "--format", "{{.Trouble}}"]).stdout;
-        let is_said = status.contains("be locked") && trouble.contains("waits to be unlocked");
+        let is_said = status.contains("be locked") && trouble.contains("is waiting to be unlocked");
         is_said.then_some(()).ok_or(status + &trouble)
     });
 }

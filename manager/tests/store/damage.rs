@@ -140,7 +140,7 @@ fn a_log_older_than_its_acknowledgements_is_refused() {
     append(&store, vec![row(1, 8, b"acknowledged")]).unwrap();
     let error = refused(&changed(&disk.files(), "log-2", |bytes| *bytes = old), "log-2", "old");
     assert!(matches!(error, StoreError::RolledBack { .. }), "{error}");
-    assert!(error.to_string().contains("keep this folder"));
+    assert!(error.to_string().contains("keep its data directory"));
 }
 
 #[test]

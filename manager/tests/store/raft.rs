@@ -587,7 +587,7 @@ async fn a_manager_stops_at_a_level_that_it_does_not_know() {
     renew(&store, &[(b"level".to_vec(), row.encode_to_vec())].into(), None).unwrap();
     drop((machine, store));
     let refused = start().await.err().unwrap().to_string();
-    assert!(refused.contains("Nothing is lost") && refused.contains(&expected), "{refused}");
+    assert!(refused.contains("No data is lost") && refused.contains(&expected), "{refused}");
     assert!(!refused.contains("damaged"), "{refused}");
 }
 

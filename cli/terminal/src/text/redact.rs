@@ -65,7 +65,7 @@ mod tests {
         }
         assert_eq!(redact_keys(&pem[..50]), "[a key, not shown]", "it was cut off");
         for words in [
-            "not a join token: one begins with KH-1-; 'keyhole cluster join-token -q' prints it alone",
+            "not a join token: it must begin with KH-1-; get the token with 'keyhole cluster join-token -q'",
             "it has lines that begin with AGE-SECRET-KEY-1",
             "a section that begins with the line -----BEGIN PRIVATE KEY-----",
             "2 PEM blocks ('-----BEGIN'); give a file that has only the CA's certificate",
