@@ -55,7 +55,7 @@ fn only_a_changed_file_replaces_an_operators_value() {
         shop.write("pw", "two");
         let refused = shop.run("run --rm web sh -c :", b"");
         assert!(
-            refused.stderr.contains("'run' would give it to the other containers"),
+            refused.stderr.contains("'run' would update it for the other containers"),
             "{refused:?}"
         );
         shop.docker.ok(["restart", "shop-web-1"]);
@@ -79,7 +79,9 @@ fn only_a_changed_file_replaces_an_operators_value() {
             "--label-add",
             "keyhole.file=/etc/passwd",
         ]);
-        assert!(shop.run("restart", b"").stderr.contains("was not made with the file /etc/passwd"));
+        assert!(
+            shop.run("restart", b"").stderr.contains("was not created with the file /etc/passwd")
+        );
         assert_eq!(shop.sh("cat /run/secrets/pw"), "two");
 
         shop.machine.cluster.stop(Signal::TERM);
@@ -90,7 +92,7 @@ fn only_a_changed_file_replaces_an_operators_value() {
         );
         let output = shop.run("down", b"");
         assert!(
-            output.code == 0 && output.stderr.contains("the project stays in Keyhole"),
+            output.code == 0 && output.stderr.contains("cannot remove the project from Keyhole"),
             "{output:?}"
         );
     });
@@ -198,7 +200,8 @@ fn below_level_2_a_project_works_and_reports_missing_features() {
         shop.machine.cluster.ok(["cluster", "update", "--level", "1"]);
         let output = shop.run("up -d", b"");
         assert!(
-            output.code == 0 && output.stderr.contains("its machines needs cluster level 2"),
+            output.code == 0
+                && output.stderr.contains("the project's machines needs cluster level 2"),
             "{output:?}"
         );
         shop.machine.rotate("shop_pw", "rotated");

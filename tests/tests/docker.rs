@@ -308,7 +308,7 @@ fn a_stack_changes_only_its_own_objects_and_nothing_when_rejected() {
             (
                 "shop",
                 stack_file(&[own, ("b", "name: payroll, file: ./pw")], ""),
-                "was not made by stack shop",
+                "was not created by stack shop",
             ),
             ("shop", stack_file(&[own, ("new", "file: ./pw")], template), "is a template"),
         ] {

@@ -143,13 +143,13 @@ fn a_compose_file_supports_every_grant_option_and_errors_change_nothing() {
             ),
             (
                 json!({"x-keyhole": {"env": {"PW": "db"}}, "environment": ["PW=hunter2"]}),
-                "sets it too",
+                "is also set by",
             ),
             (
                 json!({"secrets": [{"source": "db", "x-keyhole": {"read": "once"}}]}),
                 r#"unknown key "read""#,
             ),
-            (json!({"secrets": ["env"]}), "it needs db"),
+            (json!({"secrets": ["env"]}), "the template uses db"),
         ] {
             write_project(&shop, web, secrets.clone());
             let output = shop.run("up -d", b"");
@@ -243,7 +243,7 @@ fn docker_run_accepts_podmans_option_and_leaves_no_service() {
         assert!(
             output.code == 125
                 && output.stdout.is_empty()
-                && output.stderr.contains("variable PW: this user"),
+                && output.stderr.contains("variable PW: permission denied"),
             "{output:?}"
         );
         assert!(start("--secret nosuch").stderr.contains("secret nosuch not found"));

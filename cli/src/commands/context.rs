@@ -418,7 +418,7 @@ mod tests {
         assert_eq!(fs::metadata(&file).unwrap().mode() & 0o777, 0o600);
         assert_eq!(fs::metadata(file.parent().unwrap()).unwrap().mode() & 0o777, 0o700);
         assert_eq!(create(&home, "prod").unwrap_err(), "context prod already exists");
-        assert!(create(&home, "default").unwrap_err().contains("always there"));
+        assert!(create(&home, "default").unwrap_err().contains("is built in"));
         assert!(create(&home, "../x").unwrap_err().contains("invalid context name"));
         let meant = ["--context", "prod", "context", "show"];
         assert_eq!(keyhole(&home, &meant).unwrap(), "prod\n", "commands go there");
@@ -461,14 +461,14 @@ mod tests {
         let ls = ["secret", "ls"];
         let with = |args: &[&str]| keyhole(&home, &[args, &ls].concat()).unwrap_err();
         assert!(
-            with(&[]).contains("no manager of context prod serves: 127.0.0.1:1: "),
+            with(&[]).contains("no manager of context prod is available: 127.0.0.1:1: "),
             "{}",
             with(&[])
         );
         assert!(with(&["--context", "test"]).contains("context test not found"));
         assert!(with(&["--host", "unix:///nonexistent"]).contains("unix:///nonexistent"));
         let both = with(&["--host", "unix:///nonexistent", "--context", "prod"]);
-        assert!(both.contains("either --host or --context"), "{both}");
+        assert!(both.contains("--host and --context both select"), "{both}");
         // The default context is this machine's socket, where a real manager may listen.
         let dir = home.path().join("contexts").display().to_string();
         let argv = ["keyhole", "--context-dir", &dir, "--context", "default", "secret", "ls"];

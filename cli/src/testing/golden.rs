@@ -34,7 +34,7 @@ fn lists_are_filtered_and_formatted_by_the_client() {
     let ran = keyhole(&["secret", "ls", "-f", "colour=red"]);
     assert_eq!(
         ran.err,
-        "keyhole: invalid filter 'colour'; known here are id, name, names, label\n"
+        "keyhole: invalid filter 'colour'; valid filters are id, name, names, label\n"
     );
     assert_eq!(ran.code, 2);
 }
@@ -85,7 +85,7 @@ fn inspect_matches_dockers_shape_and_continues_after_a_missing_secret() {
 "#
     );
     let ran = keyhole(&["secret", "inspect", "--format", "{{.Value}}", "db10"]);
-    assert!(ran.err.contains("known here are ID, Version, CreatedAt"), "{}", ran.err);
+    assert!(ran.err.contains("valid fields are ID, Version, CreatedAt"), "{}", ran.err);
     assert_eq!(ran.code, 2);
     let ran = keyhole(&["secret", "inspect", "--pretty", "db10"]);
     assert_eq!(
@@ -409,7 +409,7 @@ fn cluster_status_shows_totals_and_managers() {
 #[test]
 fn an_unimplemented_rpc_is_reported_as_a_version_mismatch() {
     let ran = keyhole(&["service", "rollback", "future"]);
-    assert!(ran.err.contains("another version of keyhole"), "{}", ran.err);
+    assert!(ran.err.contains("a different version of keyhole"), "{}", ran.err);
     assert_eq!(ran.code, 1);
 }
 

@@ -483,6 +483,6 @@ fn a_new_operators_file_is_written_once_and_not_left_behind() {
     assert_eq!(create("ann").out, format!("{O}\n"));
     assert_eq!(fake.requests(), ["create operator ann Writer [\"web-*\"] [] for 7776000 s"]);
     let again = create("bob");
-    assert!(again.err.contains("not overwritten"), "{}", again.err);
+    assert!(again.err.contains("remove the existing file"), "{}", again.err);
     assert_eq!(fake.requests().len(), 1, "nobody was asked");
 }

@@ -151,7 +151,7 @@ impl Run {
         });
         let keyhole = run(keyhole, b"");
         if !changed.is_empty()
-            && keyhole.stderr.contains("'run' would give it to the other containers")
+            && keyhole.stderr.contains("'run' would update it for the other containers")
         {
             return self.engines.transcript.push("refused".to_owned());
         }
