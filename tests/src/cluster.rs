@@ -388,7 +388,8 @@ impl Cluster {
         let args: Vec<_> = args.into_iter().map(|arg| arg.as_ref().to_owned()).collect();
         let output = self.keyhole_with(&args, stdin);
         assert_eq!(output.code, 1, "keyhole {args:?}: {}{}", output.stdout, output.stderr);
-        assert_eq!(output.stderr.trim_end().lines().count(), 1, "one line: {}", output.stderr);
+        let errors = output.stderr.trim_end().lines().filter(|line| !line.starts_with("  "));
+        assert_eq!(errors.count(), 1, "one error, with indented details: {}", output.stderr);
         output.stderr.trim_end().to_owned()
     }
 }

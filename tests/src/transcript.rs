@@ -135,8 +135,8 @@ const VARIABLE_PATTERNS: &[(&str, &str)] = &[
     // The incarnation after a restore, which is a time in seconds.
     (r"incarnation \d{10}\b", r"incarnation \d{10}"),
     (r"pid \d+", r"pid \d+"),
-    (r"ended \d+s after", r"ended \d+s after"),
-    (r"ended after \d+s", r"ended after \d+s"),
+    (r"exited \d+s after", r"exited \d+s after"),
+    (r"revoked after \d+s", r"revoked after \d+s"),
     // The space between two columns, which depends on the widest cell.
     (r" {2,}", r" {2,}"),
 ];

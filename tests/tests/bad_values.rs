@@ -168,7 +168,7 @@ fn a_server_is_never_notified_of_half_a_pair() {
     let status = || cluster.keyhole(["status", "--format", "json"]).stdout;
 
     let first = change(&["rotate", &crt2]);
-    assert!(first.code == 0 && first.stderr.contains("only delivered"), "{first:?}");
+    assert!(first.code == 0 && first.stderr.contains("delivered, but no program"), "{first:?}");
     assert_eq!(change(&["rotate", &key3]).code, 1, "the second command has the wrong key");
     assert!(status().contains("keyhole secret rollback crt=1 key=1"), "{}", status());
     assert_eq!(change(&["rotate", &key2]).code, 0);

@@ -71,14 +71,14 @@ fn a_good_canary_is_promoted_and_a_bad_one_crashes_only_one_program() {
     assert_output(
         &output,
         0,
-        "has read it, and still runs after 1s\nthe check has passed\npw: version 2 is on every node\n",
+        "has read it, and still runs after 1s\nthe check passed\npw: version 2 is on every node\n",
     );
     assert_eq!(versions(cluster), "222");
 
     assert_output(
         &rotate(cluster, &["--canary=1s", "--check", "false"], "three"),
         1,
-        "has failed (exit status: 1); version 2 stays",
+        "failed (exit status: 1); version 2 stays",
     );
     wait_for_versions(cluster, "222");
     let output = rotate(cluster, &["--canary=20s"], "bad");

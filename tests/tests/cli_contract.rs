@@ -139,7 +139,7 @@ fn json_errors_are_one_object_per_failure() {
     let said = lines(&failed);
     assert_eq!(said.len(), 2, "{failed:?}");
     assert_eq!((&said[0]["code"], &said[0]["name"]), (&"NOT_FOUND".into(), &"none".into()));
-    assert_eq!(said[0]["error"], "secret none not found");
+    assert_eq!(said[0]["error"], "secret none not found; to list secrets: keyhole secret ls");
     assert_eq!((&said[1]["code"], &said[1]["exit"]), (&"FAILED_PRECONDITION".into(), &1.into()));
     for (args, code, name) in [
         (&["secret", "create", "a b", "/dev/null"][..], "FAILED", None),

@@ -92,6 +92,9 @@ fn below_level_3_a_node_restarts_and_watches_its_tasks_by_itself() {
     let output = machine
         .cluster
         .keyhole_with(["secret", "rotate", "--wait=read", "--wait-timeout=5s", "pw", "-"], b"new");
-    assert!(output.code == 1 && output.stderr.contains("no successor has read it"), "{output:?}");
+    assert!(
+        output.code == 1 && output.stderr.contains("no new process has read that"),
+        "{output:?}"
+    );
     task.wait();
 }

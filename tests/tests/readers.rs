@@ -119,8 +119,8 @@ fn readers_are_known_after_a_restart_and_unknown_while_their_node_is_offline() {
     let rotate = ["secret", "rotate", "--wait=read", "--wait-timeout", "2s", "pw", "-"];
     let output = machine.cluster.keyhole_with(rotate, b"two");
     assert_eq!(output.code, 1);
-    assert!(output.stderr.contains("no connection"), "{}", output.stderr);
-    assert_eq!(status(&machine), ["unreachable: not known"]);
+    assert!(output.stderr.contains("offline nodes get it"), "{}", output.stderr);
+    assert_eq!(status(&machine), ["unreachable: unknown"]);
     machine.node.resume();
     wait_for_state(&machine, "outdated", &format!("sh, pid {}", child.pid()));
     let all = machine.cluster.ok(["status"]);
@@ -214,7 +214,7 @@ fn a_success_states_its_evidence_and_mentions_idle_services() {
     task.text(machine.secret_path("pw")).unwrap();
     let done = machine.cluster.keyhole(finish);
     assert!(done.code == 0 && done.stderr.contains("1 task has read version 3"), "{done:?}");
-    assert!(!done.stderr.contains("nobody"), "{done:?}");
+    assert!(!done.stderr.contains("no task uses"), "{done:?}");
 }
 
 #[test]

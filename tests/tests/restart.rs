@@ -105,7 +105,7 @@ fn containers_restart_one_at_a_time_even_if_one_ignores_the_signal() {
     wait_for_log(&systemd, "deaf", "one two");
     systemd.wait_until(
         "all to be current",
-        "keyhole secret status pw 2>&1 | grep 'nobody uses an old one'",
+        "keyhole secret status pw 2>&1 | grep 'no task uses an old one'",
     );
 }
 

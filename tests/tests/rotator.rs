@@ -237,7 +237,7 @@ fn template_clients_never_fail_to_log_in_and_keep_their_old_password_while_they_
     command.arg(node.mount()).arg(&shop.dir).arg(shop.address.port().to_string());
     let clients = Daemon::start(node.test_env(), "clients", command);
     for _ in 0..2 {
-        assert!(cluster.ok(["secret", "rotate", "db"]).contains("ended after"));
+        assert!(cluster.ok(["secret", "rotate", "db"]).contains("revoked after"));
     }
 
     shop.machine.service("slow", &["url"]);

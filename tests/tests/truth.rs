@@ -223,7 +223,7 @@ impl Run {
         assert_eq!(output.code, 0, "{}", output.stderr);
         let text = output.stderr + &output.stdout;
         self.transcript.push(format!("  {}", text.replace('\n', "\n  ")));
-        ["nobody uses", "no task has it", " current "].iter().any(|good| text.contains(good))
+        ["no task uses", "no task has it", " current "].iter().any(|good| text.contains(good))
     }
 
     fn check(&mut self) {

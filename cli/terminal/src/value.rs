@@ -11,6 +11,7 @@ use std::path::Path;
 use clap::Args;
 use keyhole_domain::{MAX_SECRET_BYTES, SecretName, ValueLenError};
 use keyhole_secmem::{ReadError, SecretBytes, harden};
+use rustix::fs::{FileType, fstat, stat};
 
 use crate::console::Console;
 use crate::failure::Failure;
@@ -77,6 +78,11 @@ impl ValueOptions {
                 "the template of {name} has Windows line endings (CRLF), and a shell treats the \
                  CR as part of each value; save it with LF line endings unless the program \
                  expects CRLF"
+            ));
+        } else if !self.is_template && has_stray_newline(value.as_slice()) && is_pipe(source) {
+            console.warn(&format!(
+                "the value of {name} ends with a newline, which becomes part of the secret; to \
+                 remove it, pass --trim-newline"
             ));
         } else if !self.is_template && value.as_slice().ends_with(b"\n") {
             console.hint(&format!(
@@ -152,6 +158,24 @@ fn empty_value() -> String {
     format!("{}; if it is meant to be empty, add --allow-empty", ValueLenError::Empty)
 }
 
+/// Whether the value is one line of text and a newline, as `echo` prints it. JSON objects and arrays
+/// do not count, because their parsers ignore the newline.
+fn has_stray_newline(value: &[u8]) -> bool {
+    let Some(line) = value.strip_suffix(b"\n") else { return false };
+    let line = line.strip_suffix(b"\r").unwrap_or(line);
+    // Parsing would copy parts of the value out of locked memory.
+    let looks_like_json = matches!(line.trim_ascii(), [b'{', .., b'}'] | [b'[', .., b']']);
+    !looks_like_json && str::from_utf8(line).is_ok_and(|text| !text.contains(char::is_control))
+}
+
+/// Whether `source`, a path or `-`, is a pipe. Some shells and SSH servers use sockets as pipes.
+fn is_pipe(source: &Path) -> bool {
+    let metadata = if source.as_os_str() == "-" { fstat(io::stdin()) } else { stat(source) };
+    metadata.is_ok_and(|metadata| {
+        matches!(FileType::from_raw_mode(metadata.st_mode), FileType::Fifo | FileType::Socket)
+    })
+}
+
 fn trim_newline(value: &mut SecretBytes) {
     if let Some(line) = value.as_slice().strip_suffix(b"\n") {
         let length = line.strip_suffix(b"\r").unwrap_or(line).len();
@@ -180,6 +204,7 @@ pub fn prompt_secret(
 #[cfg(test)]
 mod tests {
     use std::io::Write;
+    use std::os::fd::AsRawFd;
 
     use super::*;
 
@@ -191,6 +216,45 @@ mod tests {
 
     fn console() -> Console {
         Console::with_streams(Box::new(io::sink()), Box::new(io::sink()), || 0)
+    }
+
+    /// The value that is read from `source`, and whether that prints a warning.
+    fn read_and_warn(options: ValueOptions, source: &Path) -> (SecretBytes, bool) {
+        let log = file_with(b"");
+        let err = Box::new(log.reopen().unwrap());
+        let mut console = Console::with_streams(Box::new(io::sink()), err, || 0);
+        let value = options.read(&mut console, "db", source).unwrap();
+        (value, std::fs::read_to_string(log.path()).unwrap().contains("--trim-newline"))
+    }
+
+    fn read_piped(options: ValueOptions, bytes: &[u8]) -> (SecretBytes, bool) {
+        let (reader, mut writer) = io::pipe().unwrap();
+        writer.write_all(bytes).unwrap();
+        drop(writer);
+        read_and_warn(options, Path::new(&format!("/proc/self/fd/{}", reader.as_raw_fd())))
+    }
+
+    #[test]
+    fn a_piped_line_keeps_its_newline_with_a_warning() {
+        let options = ValueOptions::default();
+        let cases: [(&[u8], bool); 9] = [
+            (b"pw\n", true),
+            (b"pw\r\n", true),
+            (b"\n", true),
+            (b"{pw\n", true),
+            (b"pw", false),
+            (b"a\nb\n", false),
+            (b"\0a\n", false),
+            (b"\xff\n", false),
+            (b"{\"a\": 1}\n", false),
+        ];
+        for (bytes, expected) in cases {
+            let (value, has_warned) = read_piped(options, bytes);
+            assert_eq!((value.as_slice(), has_warned), (bytes, expected));
+        }
+        assert!(!read_piped(options.for_templates(), b"pw\n").1);
+        assert!(!read_piped(ValueOptions { trim_newline: true, ..options }, b"pw\n").1);
+        assert!(!read_and_warn(options, file_with(b"pw\n").path()).1);
     }
 
     #[test]

@@ -365,7 +365,10 @@ impl Run {
             self.assert(!answers[0].stderr.contains("no task has it"), &report);
         }
         for holding in held.iter().filter(|held| held.version != self.version) {
-            self.assert(answers[0].code == 0 && !answers[0].stderr.contains("nobody"), &report);
+            self.assert(
+                answers[0].code == 0 && !answers[0].stderr.contains("no task uses"),
+                &report,
+            );
             self.assert(answers[3].code == 1, &format!("--wait=read has succeeded: {report}"));
             let is_kept = needed
                 .iter()
@@ -398,7 +401,7 @@ impl Run {
             let problems = self.keyhole("status --format json");
             let needed: String =
                 [1, self.version - 1].map(|version| self.needed_by(version)).concat();
-            if status.stderr.contains("nobody uses an old one")
+            if status.stderr.contains("no task uses an old one")
                 && !has_warning(&problems)
                 && needed.is_empty()
             {

@@ -102,7 +102,7 @@ impl CanaryOptions {
 
         let decision = tokio::select! {
             decision = self.judge(&mut run, console) => decision?,
-            Ok(()) = tokio::signal::ctrl_c() => Decision::Abort("the trial was interrupted".to_owned()),
+            Ok(()) = tokio::signal::ctrl_c() => Decision::Abort("the canary was interrupted".to_owned()),
         };
         console.progress("");
         let ended = run.commit(&decision).await?;
@@ -153,7 +153,7 @@ impl CanaryOptions {
                         continue;
                     }
                     if self.check.is_some() {
-                        evidence.push("the check has passed".to_owned());
+                        evidence.push("the check passed".to_owned());
                     }
                     evidence.iter().try_for_each(|line| console.line(line))?;
                     return Ok(Decision::Promote(evidence.join("; ")));
@@ -249,9 +249,9 @@ async fn run_check(command: &str, canary: &v1::CanaryInfo, limit: Duration) -> R
     ]);
     match timeout(limit, shell.status()).await {
         Ok(Ok(status)) if status.success() => Ok(()),
-        Ok(Ok(status)) => Err(format!("has failed ({status})")),
+        Ok(Ok(status)) => Err(format!("failed ({status})")),
         Ok(Err(error)) => Err(format!("cannot be started: {error}")),
-        Err(_) => Err(format!("has not ended in {}", humantime::format_duration(limit))),
+        Err(_) => Err(format!("timed out after {}", humantime::format_duration(limit))),
     }
 }
 

@@ -68,7 +68,7 @@ pub(super) struct Judge {
 /// Describes a canary task, as in `task 6nypk45s3v3u of web on node-2`.
 pub(in crate::commands) fn describe_task(canary: &v1::CanaryInfo) -> String {
     let v1::CanaryInfo { task, service, hostname, pod, .. } = canary;
-    let service = if service.is_empty() { "a service that you do not see" } else { service };
+    let service = if service.is_empty() { "a service outside your scope" } else { service };
     let pod = if pod.is_empty() { String::new() } else { format!(" in pod {pod}") };
     format!("task {} of {service}{pod} on {hostname}", truncate_id(task, false))
 }
@@ -133,7 +133,7 @@ impl Judge {
         let mut pending = None;
         for status in statuses {
             let Some(info) = &status.trial else {
-                return Assessment::Failed("the trial has ended".to_owned());
+                return Assessment::Failed("the canary is no longer active".to_owned());
             };
             for canary in &info.canaries {
                 match self.assess_task(status, info.version, canary, now) {
@@ -146,7 +146,7 @@ impl Judge {
         match pending {
             Some(awaited) => Assessment::Pending(awaited),
             None if evidence.is_empty() => {
-                Assessment::Failed("no task of the trial has the secret any more".to_owned())
+                Assessment::Failed("no canary task has the secret any more".to_owned())
             }
             None => Assessment::Passed(evidence),
         }
@@ -208,7 +208,7 @@ impl Lineage {
                 None => (&program, pid),
             };
             return Assessment::Failed(format!(
-                "{program}, pid {pid}, ended {} after it had read version {version} of {name}",
+                "{program}, pid {pid}, exited {} after it had read version {version} of {name}",
                 format_seconds(uptime)
             ));
         }
@@ -273,12 +273,12 @@ impl<'a> TaskReport<'a> {
         let location = describe_task(canary);
         if let Some(v1::ProgramEnd { program, pid, .. }) = &canary.end {
             return Assessment::Failed(format!(
-                "{program}, pid {pid}, ended just after it got version {version} of {name}"
+                "{program}, pid {pid}, exited just after it got version {version} of {name}"
             ));
         }
         if !canary.is_running && !canary.may_move {
             return Assessment::Failed(format!(
-                "{location} ended before a program had lived with version {version} of {name}"
+                "{location} exited before a program ran with version {version} of {name}"
             ));
         }
         if now < read_timeout {
@@ -286,7 +286,7 @@ impl<'a> TaskReport<'a> {
         }
         Assessment::Failed(match self.reads().find(|read| read.version == version) {
             Some(read) => format!(
-                "{} has read version {version} of {name} in {location}, but has ended",
+                "{} has read version {version} of {name} in {location}, but then exited",
                 read.program
             ),
             None if !self.is_complete() && canary.is_running => self.unresponsive_message(),
@@ -312,7 +312,7 @@ impl<'a> TaskReport<'a> {
             // from a rejected reload.
             if !has_check {
                 return Some(format!(
-                    "in {location}, {}, pid {}, still has version {} of {name}, so the new one may have been refused (--check can tell)",
+                    "in {location}, {}, pid {}, still has version {} of {name}, so the program may have rejected the new version; verify it with --check",
                     old.program, old.pid, old.version
                 ));
             }
@@ -325,7 +325,7 @@ impl<'a> TaskReport<'a> {
 
     fn unresponsive_message(&self) -> String {
         let location = describe_task(self.canary);
-        format!("nothing is known of {location}, because its node does not answer")
+        format!("cannot assess {location}, because its node does not respond")
     }
 }
 
@@ -395,7 +395,7 @@ mod tests {
     #[test]
     fn an_unrelated_reader_does_not_count_as_a_survivor() {
         let found = last(&[(0, status(&[(1, 9, 5)])), (3, status(&[(2, 9, 6)]))]);
-        assert_eq!(found, r#"Failed("app, pid 1, ended 3s after it had read version 9 of db")"#);
+        assert_eq!(found, r#"Failed("app, pid 1, exited 3s after it had read version 9 of db")"#);
     }
 
     #[test]
@@ -413,7 +413,7 @@ mod tests {
         offline.tasks[0].connected = false;
         assert!(
             last(&[(0, status(&[(1, 9, 5)])), (30, offline.clone()), (40, offline)])
-                .starts_with("Failed(\"nothing is known")
+                .starts_with("Failed(\"cannot assess")
         );
     }
 }
