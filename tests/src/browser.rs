@@ -10,7 +10,7 @@ use serde_json::{Value, json};
 use crate::daemon::die_with_parent;
 use crate::{TestEnv, wait};
 
-/// A browser with one tab. It exits on drop.
+/// A browser, and the tab that it controls. It exits on drop.
 #[derive(Debug)]
 pub struct Browser {
     process: Child,
@@ -43,12 +43,29 @@ impl Browser {
         let responses = BufReader::new(process.stdout.take().expect("it is piped"));
         let mut browser = Self { process, responses, session: None, calls: 0 };
         let tab = browser.call("Target.createTarget", &json!({"url": "about:blank"}));
-        let attached = browser
-            .call("Target.attachToTarget", &json!({"targetId": tab["targetId"], "flatten": true}));
-        browser.session = attached["sessionId"].as_str().map(str::to_owned);
-        browser.call("Emulation.setFocusEmulationEnabled", &json!({"enabled": true}));
-        browser.set_screen(1200, false);
+        browser.attach(&tab["targetId"]);
         browser
+    }
+
+    fn attach(&mut self, tab: &Value) {
+        self.session = None;
+        let attached =
+            self.call("Target.attachToTarget", &json!({"targetId": tab, "flatten": true}));
+        self.session = attached["sessionId"].as_str().map(str::to_owned);
+        self.call("Emulation.setFocusEmulationEnabled", &json!({"enabled": true}));
+        self.set_screen(1200, false);
+    }
+
+    /// Switches to a new tab, which has no opener and no session storage, as after a Ctrl-click.
+    pub fn open_tab(&mut self, address: &str) {
+        let tab = self.call("Target.createTarget", &json!({"url": address}));
+        self.attach(&tab["targetId"]);
+    }
+
+    /// Waits until the first row of the first table contains `wanted`.
+    #[track_caller]
+    pub fn wait_for_first_row(&mut self, wanted: &str) {
+        self.wait_for_text_in("tbody tr", wanted);
     }
 
     /// Calls a method of the protocol. The result is `null` if that fails.
@@ -86,12 +103,16 @@ impl Browser {
     /// count as spaces.
     #[track_caller]
     pub fn wait_for_text(&mut self, wanted: &str) -> String {
+        self.wait_for_text_in("body", wanted)
+    }
+
+    /// As [`Self::wait_for_text`], in the first element that matches a CSS selector.
+    #[track_caller]
+    pub fn wait_for_text_in(&mut self, selector: &str, wanted: &str) -> String {
+        let script =
+            format!(r"document.querySelector({selector:?}).innerText.replace(/\s+/g, ' ')");
         wait::until(wanted, || {
-            let text = self
-                .evaluate(r"document.body.innerText.replace(/\s+/g, ' ')")
-                .as_str()
-                .unwrap_or_default()
-                .to_owned();
+            let text = self.evaluate(&script).as_str().unwrap_or_default().to_owned();
             if text.contains(wanted) { Ok(text) } else { Err(text) }
         })
     }

@@ -153,6 +153,11 @@ impl Systemd {
         run(command, b"")
     }
 
+    /// The machine's `/`, as seen from outside.
+    pub fn root(&self) -> PathBuf {
+        format!("/proc/{}/root", self.init_pid).into()
+    }
+
     /// Runs a shell command inside.
     pub fn run(&self, script: &str) -> CommandOutput {
         run(self.command(script), b"")

@@ -1,5 +1,7 @@
-//! `keyhole ui` in a real browser, against a real cluster. With `KEYHOLE_SCREENSHOTS=FOLDER`, the last test also saves
-//! each page.
+//! `keyhole ui` in a real browser, against a real cluster. With `KEYHOLE_SCREENSHOTS=DIR`, the tests also
+//! save each page.
+
+mod states;
 
 use std::io::{Read, Write};
 use std::net::TcpStream;
@@ -80,15 +82,20 @@ fn the_progress_bar_follows_a_rotation_and_stale_data_is_cleared_when_managers_s
     browser.wait_for_text("1 read ○ 0 delivered ○ 1 pinned");
 
     machine.cluster.manager().signal(Signal::STOP);
-    assert!(!browser.wait_for_text("The managers do not answer").contains("outdated"));
+    assert!(!browser.wait_for_text("The managers are not responding").contains("outdated"));
     machine.cluster.manager().signal(Signal::CONT);
     browser.wait_for_text("1 outdated");
     machine.cluster.stop(Signal::KILL);
     assert!(!browser.wait_for_text("This page keeps trying").contains("outdated"));
     machine.cluster.resume();
     browser.wait_for_text("1 outdated");
+    ui.daemon.signal(Signal::STOP);
+    let notice = browser.wait_for_text("“keyhole ui” is not responding");
+    assert!(!notice.contains("outdated") && !notice.contains("managers"), "{notice}");
+    ui.daemon.signal(Signal::CONT);
+    browser.wait_for_text("1 outdated");
     ui.daemon.terminate();
-    assert!(!browser.wait_for_text("has ended").contains("outdated"));
+    assert!(!browser.wait_for_text("connection to “keyhole ui” is lost").contains("outdated"));
 }
 
 #[test]
@@ -149,7 +156,7 @@ fn search_respects_the_scope_and_html_is_escaped() {
     );
     for (path, text) in [
         ("/secrets/payroll", "Not found"),
-        ("/history", "may not see this"),
+        ("/history", "Permission denied"),
         ("/", "scope does not show"),
     ] {
         browser.open(&ui.address(path));
@@ -174,7 +181,9 @@ fn data_requires_the_token_and_host_and_formulas_are_escaped() {
     let json = ui.get("/export?format=json&operator=0", &ui.host, &ui.token);
     assert!(json.contains(r#""action": "secret.create""#) && !json.contains("=cmd"), "{json}");
     assert!(json.contains(r#""secret": "pw""#), "{json}");
-    assert!(ui.get("/export?since=1d&until=3d", &ui.host, &ui.token).contains("before its end"));
+    assert!(
+        ui.get("/export?since=1d&until=3d", &ui.host, &ui.token).contains("earlier than Until")
+    );
     let foreign = ui.host.replace("127.0.0.1", "evil.example");
     for path in [export, "/live/secrets"] {
         for (host, token, status) in [
@@ -196,6 +205,22 @@ fn data_requires_the_token_and_host_and_formulas_are_escaped() {
     );
 }
 
+fn screenshot_dir() -> Option<PathBuf> {
+    std::env::var_os("KEYHOLE_SCREENSHOTS").map(PathBuf::from)
+}
+
+/// Checks that the open page needs no horizontal scrolling, and saves its screenshots.
+fn check_layout(browser: &mut Browser, name: &str) {
+    for (width, scheme) in [(360, "dark"), (1200, "dark"), (1200, "light")] {
+        browser.set_screen(width, scheme == "dark");
+        let fits = browser.evaluate("document.documentElement.scrollWidth <= innerWidth");
+        assert_eq!(fits, true, "{name} at {width}");
+        if let Some(dir) = screenshot_dir() {
+            browser.screenshot(&dir.join(format!("{name}-{width}-{scheme}.png")), true);
+        }
+    }
+}
+
 fn reader(node: &Node, service: &str, on_signal: &str) -> Daemon {
     let file = node.path("db_password");
     let script = format!(
@@ -213,40 +238,23 @@ fn reader(node: &Node, service: &str, on_signal: &str) -> Daemon {
 #[test]
 #[ignore = "needs root"]
 fn each_page_fits_a_narrow_screen_empty_and_full() {
-    let dir = std::env::var_os("KEYHOLE_SCREENSHOTS").map(PathBuf::from);
     let cluster = Cluster::start();
     let ui = Ui::for_cluster(&cluster);
     let mut browser = Browser::start(cluster.test_env());
-    let look = |browser: &mut Browser, name: &str, path: &str, text: &str| {
+    let check_page = |browser: &mut Browser, name: &str, path: &str, text: &str| {
         browser.open(&ui.address(path));
         browser.wait_for_text(text);
-        for (width, is_dark) in [(360, true), (1200, true), (1200, false)] {
-            browser.set_screen(width, is_dark);
-            assert_eq!(
-                browser.evaluate("document.documentElement.scrollWidth <= innerWidth"),
-                true,
-                "{path} at {width}"
-            );
-            if let Some(dir) = &dir {
-                browser.screenshot(
-                    &dir.join(format!(
-                        "{name}-{width}-{}.png",
-                        if is_dark { "dark" } else { "light" }
-                    )),
-                    true,
-                );
-            }
-        }
+        check_layout(browser, name);
     };
     for (name, path, text) in [
-        ("empty-overview", "/", "Nothing needs you"),
-        ("empty-secrets", "/secrets", "no secret yet"),
-        ("empty-services", "/services", "no service yet"),
+        ("empty-overview", "/", "Nothing needs attention"),
+        ("empty-secrets", "/secrets", "No secrets in"),
+        ("empty-services", "/services", "No services in"),
         ("empty-nodes", "/nodes", "No node has joined"),
         ("empty-search", "/search?q=x", "No name or label"),
-        ("empty-history", "/history?until=1d", "nothing for these filters"),
+        ("empty-history", "/history?until=1d", "No audit events"),
     ] {
-        look(&mut browser, name, path, text);
+        check_page(&mut browser, name, path, text);
     }
     for name in ["db_password", "api_key", "site.crt", "old_token"] {
         cluster.ok_with(
@@ -267,7 +275,7 @@ fn each_page_fits_a_narrow_screen_empty_and_full() {
         ];
         cluster.ok(["service", "create", service].into_iter().chain(options));
     }
-    look(&mut browser, "empty-secret", "/secrets/old_token", "no task has it");
+    check_page(&mut browser, "empty-secret", "/secrets/old_token", "no task has it");
     let mut nodes = ["web-1", "web-2", "web-3", "batch-1"].map(|name| {
         cluster.node_with(NodeOptions {
             args: vec![format!("--hostname={name}")],
@@ -283,24 +291,25 @@ fn each_page_fits_a_narrow_screen_empty_and_full() {
         ["secret", "rotate", "--expires", "2099-01-01", "db_password", "-"],
         b"battery staple",
     );
-    look(&mut browser, "secret", "/secrets/db_password", "11 read");
-    if let Some(dir) = &dir {
+    check_page(&mut browser, "secret", "/secrets/db_password", "11 read");
+    browser.wait_for_text("8 tasks have each stayed healthy");
+    if let Some(dir) = screenshot_dir() {
         browser.screenshot(&dir.join("readme.png"), false);
     }
     for (name, path, text) in [
         ("secrets", "/secrets", "old_token"),
         ("services", "/services", "billing"),
         ("service", "/services/billing", "signal:HUP"),
-        ("nodes", "/nodes", "away"),
-        ("node", "/nodes/web-1", "running"),
+        ("nodes", "/nodes", "offline"),
+        ("node", "/nodes/web-1", "db_password: version 2"),
         ("search", "/search?q=shop", "team=shop"),
         ("history", "/history", "python3"),
-        ("overview", "/", "still in use"),
+        ("overview", "/", "old version in use"),
     ] {
-        look(&mut browser, name, path, text);
+        check_page(&mut browser, name, path, text);
     }
     browser.evaluate("document.querySelector('.problems a').click()");
-    browser.wait_for_text("What it has got");
+    browser.wait_for_text("Secrets it has received");
 }
 
 #[test]
@@ -311,4 +320,52 @@ fn dev_serves_the_web_ui_for_its_cluster() {
     command.args(["dev", "--ui"]);
     let ui = Ui::start(&test_env, command);
     assert!(ui.get("/export?service=dev", &ui.host, &ui.token).contains("service.create"));
+}
+
+#[test]
+#[ignore = "needs root"]
+fn a_new_tab_gets_the_token_only_from_a_tab_on_the_same_port() {
+    let cluster = Cluster::start();
+    cluster.create_secrets(["payroll".to_owned()], b"v");
+    let [ui, other] = [Ui::for_cluster(&cluster), Ui::for_cluster(&cluster)];
+    let mut browser = Browser::start(cluster.test_env());
+    browser.open(&format!("http://{}/#{}", ui.host, other.token));
+    browser.wait_for_text("no valid token");
+    browser.open_tab(&ui.address("/secrets"));
+    browser.wait_for_text("payroll");
+
+    browser.open_tab(&format!("http://{}/secrets/payroll", ui.host));
+    browser.wait_for_text("no task has it");
+    assert_eq!(browser.evaluate("document.cookie + localStorage.length"), "0");
+
+    browser.open_tab(&format!("http://{}/secrets", other.host));
+    assert!(!browser.wait_for_text("no valid token").contains("payroll"));
+    assert_eq!(browser.evaluate("sessionStorage.length"), 0);
+}
+
+#[test]
+#[ignore = "needs root"]
+fn selection_and_focus_survive_when_their_row_changes_and_moves() {
+    let machine = Machine::start();
+    machine.secret("api_key", "v");
+    let task = machine.web("one");
+    task.text(machine.secret_path("pw")).unwrap();
+    let ui = Ui::for_cluster(&machine.cluster);
+    let mut browser = Browser::start(machine.cluster.test_env());
+    browser.open(&ui.address("/secrets"));
+    browser.wait_for_first_row("api_key");
+    browser.evaluate(
+        "document.querySelector('main [href$=web]').focus();
+         getSelection().selectAllChildren(document.querySelector('main [href$=pw]'))",
+    );
+    let in_use = "[getSelection(), document.activeElement.pathname].join()";
+    let before = browser.evaluate(in_use);
+    assert!(before.as_str().unwrap().starts_with("pw,/se"), "{before}");
+
+    machine.rotate("pw", "two");
+    browser.wait_for_first_row("1 of 1 outdated");
+    assert_eq!(browser.evaluate(in_use), before);
+    task.text(machine.secret_path("pw")).unwrap();
+    browser.wait_for_first_row("api_key");
+    assert_eq!(browser.evaluate(in_use), before);
 }

@@ -1,0 +1,136 @@
+//! Severities, the states in lists, and rollouts.
+
+use keyhole_tests::browser::Browser;
+use keyhole_tests::systemd::Systemd;
+use keyhole_tests::{Cluster, Machine, NodeOptions, TestEnv, plain_command};
+use rustix::process::Signal;
+
+use super::{Ui, check_layout};
+
+#[test]
+#[ignore = "needs root"]
+fn a_lost_quorum_is_critical_and_nothing_looks_healthy() {
+    let mut managers = Cluster::start_many(3);
+    let leader = managers.swap_remove(Cluster::leader(&managers));
+    leader.create_secrets(["unused".to_owned()], b"v");
+    let severities =
+        || leader.ok(["status", "--format", "{{range .Problems}}{{.Kind}}={{.Severity}} {{end}}"]);
+    let ui = Ui::for_cluster(&leader);
+    let mut browser = Browser::start(leader.test_env());
+    browser.open(&ui.address("/"));
+    let page = browser.wait_for_text("1 warning");
+    for text in ["! warning backup", "○ note not used", "✓ leader"] {
+        assert!(page.contains(text), "{text} in {page}");
+    }
+    assert!(severities().contains("backup=warning not_used=note"));
+
+    for manager in &mut managers {
+        manager.stop(Signal::KILL);
+    }
+    let page = browser.wait_for_text("The cluster has no quorum");
+    assert!(page.contains("This page is incomplete") && !page.contains('✓'), "{page}");
+    browser.wait_for_text_in(".problems li", "critical no quorum");
+    check_layout(&mut browser, "no-quorum");
+    assert!(severities().starts_with("no_quorum=critical"));
+    assert_eq!(leader.keyhole(["status", "--check"]).code, 2);
+}
+
+#[test]
+#[ignore = "needs root"]
+fn lists_show_the_worst_row_first_and_filter_by_label() {
+    let mut machine = Machine::start_with(NodeOptions {
+        args: vec!["--hostname=z".to_owned()],
+        ..NodeOptions::default()
+    });
+    let cluster = &machine.cluster;
+    let _other = cluster
+        .node_with(NodeOptions { args: vec!["--hostname=a".to_owned()], ..NodeOptions::default() });
+    cluster.create_secrets((0..60).map(|number| format!("a-{number:02}")), b"v");
+    let task = machine.web("one");
+    task.text(machine.secret_path("pw")).unwrap();
+    machine.service("batch", &["a-00"]);
+    for (name, label) in [("pw", "env=prod"), ("a-59", "env=prod"), ("a-01", "env=prod-test")] {
+        cluster.ok(["secret", "update", "--label-add", label, name]);
+    }
+    let ui = Ui::for_cluster(cluster);
+    let mut browser = Browser::start(cluster.test_env());
+    browser.open(&ui.address("/services"));
+    browser.wait_for_text("web ✓ healthy");
+    browser.wait_for_first_row("batch ○ not running");
+
+    // By its name, this secret belongs on the second page.
+    cluster.ok_with(["secret", "rotate", "--expires", "2099-01-02", "pw", "-"], b"two");
+    browser.open(&ui.address("/secrets"));
+    browser.wait_for_first_row("pw ! old version in use ! 1 of 1 outdated 2 2099-01-02");
+    browser.evaluate("document.querySelector('[rel=next]').click()");
+    assert!(!browser.wait_for_text("a-59").contains("pw"));
+    browser.evaluate("document.querySelector('a.label').click()");
+    let page = browser.wait_for_text("Secrets with “env=prod”");
+    assert!(page.contains("pw") && page.contains("a-59") && !page.contains("a-0"), "{page}");
+    browser.open(&ui.address("/services/web"));
+    browser.wait_for_text("outdated pw: version 1");
+
+    machine.node.stop(Signal::TERM);
+    browser.open(&ui.address("/nodes"));
+    browser.wait_for_first_row("z ! offline");
+    browser.wait_for_text("a ✓ online");
+    browser.open(&ui.address("/services"));
+    browser.wait_for_first_row("web ? 1 of 1 unknown");
+}
+
+/// Stops only when the test allows it, and crashes with the value `bad`.
+const APP: &str = r#"trap 'until rm /tmp/test/go; do sleep 0.1; done 2>/dev/null; exit 0' TERM
+read -r value </run/secrets/pw; [ $value != bad ] || exit 3; sleep 999 & wait"#;
+const UNIT: &str = "[Service]
+LoadCredential=web:/run/keyhole/credentials.sock
+ExecStart=/bin/sh /tmp/test/app
+";
+
+#[test]
+#[ignore = "needs root"]
+fn a_rollout_shows_each_unit_and_why_it_has_paused() {
+    let test_env = TestEnv::new();
+    let systemd = Systemd::boot(&test_env, &[("a.service", UNIT), ("b.service", UNIT)]);
+    std::fs::write(systemd.dir().join("app"), APP).unwrap();
+    systemd.start_manager("one\\n");
+    systemd.ok("systemctl start keyhole-node && keyhole service update web --on-rotate restart --update-monitor 1s");
+    let mut command = plain_command();
+    let socket = systemd.root().join("run/keyhole/manager.sock");
+    command.args(["--host", &format!("unix://{}", socket.display()), "ui"]);
+    let ui = Ui::start(&test_env, command);
+    let mut browser = Browser::start(&test_env);
+    browser.open(&ui.address("/services/web"));
+    // The youngest task is listed and restarted first.
+    for unit in ["a.service", "b.service"] {
+        systemd.ok(&format!("systemctl start {unit}"));
+        browser.wait_for_first_row(unit);
+        browser.wait_for_first_row("✓ healthy pw: version 1");
+    }
+
+    browser.open(&ui.address("/secrets/pw"));
+    systemd.ok("echo two | keyhole secret rotate pw -");
+    browser.wait_for_text("b.service → restarting");
+    browser.wait_for_text("a.service ○ queued");
+    systemd.ok("touch /tmp/test/go");
+    browser.wait_for_text("a.service → restarting");
+    browser.wait_for_text("b.service ✓ done");
+    check_layout(&mut browser, "rollout");
+    systemd.ok("touch /tmp/test/go");
+    browser.wait_for_text("✓ complete web: 2 tasks");
+
+    systemd.ok("touch /tmp/test/go; echo bad | keyhole secret rotate pw -");
+    browser.open(&ui.address("/services/web"));
+    for text in [
+        "! paused",
+        "exit code 3",
+        "a.service ✕ failed",
+        "b.service ○ queued",
+        "rollback --to 2 pw",
+    ] {
+        browser.wait_for_text_in(".rollouts", text);
+    }
+    browser.wait_for_text("critical tasks failing");
+    check_layout(&mut browser, "paused");
+    browser.open(&ui.address("/secrets"));
+    browser.wait_for_first_row("pw ✕ tasks failing");
+}
