@@ -116,7 +116,7 @@ impl std::fmt::Display for Difference {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
         match self {
             Self::Revived { version, id } => {
-                write!(f, "{id} can log in again, although version {version} has ended")
+                write!(f, "{id} can log in again, although version {version} was revoked")
             }
             Self::Lost { version, id } => {
                 write!(f, "the source has lost the password of version {version} ({id})")

@@ -42,6 +42,11 @@ pub(crate) async fn manager_over_unix_waiting(
             io::ErrorKind::PermissionDenied => {
                 "run this as root or as a member of the group keyhole"
             }
+            _ if path == Path::new(MANAGER_SOCKET)
+                && std::env::var_os("KUBERNETES_SERVICE_HOST").is_some() =>
+            {
+                "it may still be joining; see this pod's log with 'kubectl logs'"
+            }
             _ if path == Path::new(MANAGER_SOCKET) => {
                 "is it running? see 'systemctl status keyhole-manager'"
             }

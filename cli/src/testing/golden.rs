@@ -419,8 +419,8 @@ fn status_does_not_vouch_for_a_manager_without_a_list_of_problems() {
     assert_eq!(
         ran.out,
         "cluster ok: 2 managers, 2 nodes; last backup 2 min ago\n\
-         NOT KNOWN      this manager is older than 0.3 and lists no problems; until its\n               \
-         upgrade: keyhole cluster status\n"
+         NOT KNOWN      this manager is older than 0.3 and cannot list problems; until\n               \
+         you upgrade it, use: keyhole cluster status\n"
     );
     assert_eq!((ran.err.as_str(), ran.code), ("", 1));
 }

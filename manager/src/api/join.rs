@@ -353,7 +353,7 @@ fn check_join_token(
     match (is_ours, permanent.or(expiring)) {
         (true, Some(role)) => Ok(role),
         (true, None) => refuse(
-            "the join token is not valid (any more); get the current one with 'keyhole cluster join-token worker' (or \
+            "the join token is not valid (any more); get the current one with 'keyhole cluster join-token node' (or \
              'manager')",
         ),
         (false, _) => refuse("the join token is of another cluster"),

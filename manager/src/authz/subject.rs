@@ -13,7 +13,7 @@ use crate::clock;
 
 /// What a caller with an earlier key of a node is told.
 pub(crate) const OLD_IDENTITY: &str = "this identity is an old copy, because the node has used another key since; remove \
-    the file `identity` in the node's data folder, and join again with a token";
+    the file `identity` in the node's data directory, and join again with a token";
 
 /// Why a caller was denied.
 #[derive(Debug, Clone, PartialEq, Eq)]

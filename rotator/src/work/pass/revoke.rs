@@ -122,7 +122,7 @@ impl<M: Managers, S: Sources> SecretWorker<M, S> {
         self.proof = proof;
         let (mut evidence, is_proven) = both?;
         if is_proven {
-            evidence.text += &format!("; somebody has logged in with {}", new.id);
+            evidence.text += &format!("; a login with {} was seen", new.id);
         }
         Ok((evidence, is_proven))
     }
@@ -138,7 +138,7 @@ impl<M: Managers, S: Sources> SecretWorker<M, S> {
         let watch = self.section.watch;
         let mut evidence = Evidence::default();
         if needed_by.is_empty() {
-            evidence.text = format!("no program had it, and nobody has logged in for {watch} s");
+            evidence.text = format!("no program had it, and no login was seen for {watch} s");
         } else {
             let Some(end_after) = self.section.end_after else {
                 return Err(StepError::Needed(needed_by));
@@ -150,7 +150,7 @@ impl<M: Managers, S: Sources> SecretWorker<M, S> {
                 return Err(StepError::Needed(needed_by));
             }
             let time = humantime::format_duration(end_after);
-            evidence.text = format!("{needed_by}, but nobody has logged in with it for {time}");
+            evidence.text = format!("{needed_by}, but no login with it was seen for {time}");
             evidence.warnings.push(evidence.text.clone());
             evidence.is_unused = true;
         }
