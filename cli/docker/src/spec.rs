@@ -225,7 +225,7 @@ mod tests {
         assert_eq!((file.secret.as_str(), file.target.as_str()), ("a", "x/y"));
         assert_eq!(file.access, FileAccess { uid: 1000, gid: 0, mode: 0o400 });
         let error = super::file(&secret("a", "../key")).unwrap_err().to_string();
-        assert!(error.contains("secret a: target \"../key\" has '..'"), "{error}");
+        assert!(error.contains("secret a: target \"../key\" contains '..'"), "{error}");
     }
 
     #[test]

@@ -107,7 +107,7 @@ mod tests {
         for part in [
             ".TH \"keyhole-secret-rotate\" \"1\" \"\" \"keyhole ",
             "CA certificate of the cluster",
-            "keyhole\\-secret\\-rotate \\- Replace the value of secrets",
+            "keyhole\\-secret\\-rotate \\- Replace the value of existing secrets",
             "\\-\\-wait\\-timeout",
             ".SH EXAMPLES\n.nf\n  keyhole secret rotate db_password ./new_password\n",
         ] {

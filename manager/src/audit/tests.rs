@@ -380,7 +380,10 @@ fn a_disk_that_hangs_delays_one_line_and_gets_all_lines_later() {
     let message = audit.write_error().unwrap();
     assert!(message.contains("audit-000001.jsonl has not responded since 20"), "{message}");
     let lost = audit.close().unwrap_err().to_string();
-    assert!(began.elapsed() < CLOSE_TIMEOUT * 2 && lost.contains("audit (998) could"), "{lost}");
+    assert!(
+        began.elapsed() < CLOSE_TIMEOUT * 2 && lost.contains("audit log (998) could"),
+        "{lost}"
+    );
     drop(hanging);
     audit.lock().disk_timeout = SLOW_DISK_TIMEOUT;
     wait_until("the disk to answer", || audit.write_error().is_none());
@@ -411,7 +414,7 @@ fn close_reports_the_number_of_unwritten_lines() {
     refused(&audit, 2..=MAX_PENDING_LINES as u64 + 6);
     let message = audit.close().unwrap_err().to_string();
     let file = dir.path().join(file::file_name(1));
-    assert!(message.contains(&format!("audit ({}) could", MAX_PENDING_LINES + 5)), "{message}");
+    assert!(message.contains(&format!("audit log ({}) could", MAX_PENDING_LINES + 5)), "{message}");
     assert!(message.contains(&format!("{}: ", file.display())), "{message}");
     *audit.shared.refusing() = false;
     audit.close().unwrap();

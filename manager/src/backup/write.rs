@@ -307,7 +307,7 @@ mod tests {
         let newer = opened(FORMAT + 1).unwrap_err();
         assert!(matches!(newer, BackupError::NewerFormat { found: 2 }), "{newer}");
         let message = newer.to_string();
-        assert!(message.contains("format 2") && message.contains("format 1 only"), "{message}");
+        assert!(message.contains("format 2") && message.contains("only format 1"), "{message}");
         let none = opened(0).unwrap_err();
         assert!(matches!(none, BackupError::Damaged(_)), "{none}");
     }

@@ -205,7 +205,7 @@ fn a_list_of_a_newer_format_is_refused_and_stays() {
         let boot = boot_id().unwrap();
         let refused = TaskRegistry::restore(dir.path(), boot, &scratch.root).unwrap_err();
         let refused = refused.to_string();
-        for part in ["tasks.json", "format 9", "format 1 only"] {
+        for part in ["tasks.json", "format 9", "only format 1"] {
             assert!(refused.contains(part), "{part:?} in {refused}");
         }
         assert_eq!(std::fs::read_to_string(&file).unwrap(), text);
