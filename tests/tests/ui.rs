@@ -82,7 +82,10 @@ fn the_progress_bar_follows_a_rotation_and_stale_data_is_cleared_when_managers_s
     browser.wait_for_text("1 read ○ 0 delivered ○ 1 pinned");
 
     machine.cluster.manager().signal(Signal::STOP);
-    assert!(!browser.wait_for_text("The managers are not responding").contains("outdated"));
+    browser.wait_for_text("Waiting for the managers");
+    assert_eq!(browser.evaluate("main.ariaBusy"), "true");
+    machine
+        .wait_until("stale data to go", || !browser.wait_for_text("managers").contains("outdated"));
     machine.cluster.manager().signal(Signal::CONT);
     browser.wait_for_text("1 outdated");
     machine.cluster.stop(Signal::KILL);
@@ -90,8 +93,10 @@ fn the_progress_bar_follows_a_rotation_and_stale_data_is_cleared_when_managers_s
     machine.cluster.resume();
     browser.wait_for_text("1 outdated");
     ui.daemon.signal(Signal::STOP);
-    let notice = browser.wait_for_text("“keyhole ui” is not responding");
-    assert!(!notice.contains("outdated") && !notice.contains("managers"), "{notice}");
+    browser.wait_for_text_in("#notice", "“keyhole ui” is not responding");
+    machine.wait_until("stale data to go", || {
+        !browser.wait_for_text("“keyhole ui”").contains("outdated")
+    });
     ui.daemon.signal(Signal::CONT);
     browser.wait_for_text("1 outdated");
     ui.daemon.terminate();

@@ -75,7 +75,7 @@ fn lists_show_the_worst_row_first_and_filter_by_label() {
     browser.wait_for_first_row("z ! offline");
     browser.wait_for_text("a ✓ online");
     browser.open(&ui.address("/services"));
-    browser.wait_for_first_row("web ? 1 of 1 unknown");
+    browser.wait_for_first_row("web ? 1 task unknown");
 }
 
 /// Stops only when the test allows it, and crashes with the value `bad`.

@@ -187,8 +187,8 @@ async fn service_table(
 
     let mut rows = Vec::new();
     for service in services {
-        let health =
-            service_health(service, reports.iter().find(|report| report.service == service.name));
+        let report = reports.iter().find(|report| report.service == service.name);
+        let health = report.map_or_else(|| badge(Tone::Plain, "not checked"), service_health);
         let (tone, state) =
             state_cell(&health, &concerning(&problems, ObjectKind::Service, &service.name));
         let mut spec = service.spec.clone().unwrap_or_default();

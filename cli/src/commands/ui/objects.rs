@@ -10,7 +10,7 @@ use super::components::{
     Page, ago, command, heading, keyed, labels, link, node_state, table, text,
 };
 use super::context::PageContext;
-use super::problems::{concerning, problem_list};
+use super::problems::object_problems;
 use super::rollouts::rollout_section;
 use super::route::ObjectKind;
 use super::tasks::{running_services, task_section};
@@ -39,7 +39,7 @@ pub(super) async fn service(name: &str, ctx: &mut PageContext<'_>) -> Result<Pag
     let grants = html! { h2 { "Secrets" } (table(["Secret", "File", "Owner", "Mode", "Version"], spec.grants.iter().map(grant_row), &empty)) };
     let sections = vec![
         heading("service", &service.name, &service.name, &facts),
-        problem_list(&concerning(&problems, ObjectKind::Service, &service.name)),
+        object_problems(&problems, ObjectKind::Service, &service.name),
         rollout_section(&health),
         task_section(&tasks, &health, ctx).await?,
         grants,

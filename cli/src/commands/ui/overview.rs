@@ -101,7 +101,7 @@ fn managers(cluster: &v1::ClusterInfo, has_quorum: bool, now: u64) -> Markup {
                 (true, true) => (badge(Tone::Good, if manager.leader { "leader" } else { "reachable" })),
             }
             (last_seen(manager.away_since, now))
-            @if !manager.trouble.is_empty() { " " span.quiet { (manager.trouble) } }
+            @if !manager.trouble.is_empty() { div.quiet { (manager.trouble) } }
         };
         [keyed(manager.member, &manager.hostname), status, text(&manager.address), text(&manager.version)]
     });

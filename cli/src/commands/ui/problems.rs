@@ -97,6 +97,15 @@ pub(super) fn concerning<'a>(
         .collect()
 }
 
+/// The problems for the top of an object's page, whose tables already show old versions and rollouts.
+pub(super) fn object_problems(problems: &[v1::Problem], kind: ObjectKind, name: &str) -> Markup {
+    let mut problems = concerning(problems, kind, name);
+    problems.retain(|problem| {
+        !has_kind(problem, ProblemKind::StillInUse) && !has_kind(problem, ProblemKind::Rollout)
+    });
+    problem_list(&problems)
+}
+
 fn object_path(problem: &v1::Problem) -> Option<String> {
     match ProblemKind::parse(&problem.kind)? {
         ProblemKind::Unused => Some(ObjectKind::Secret.path(problem.names.first()?)),

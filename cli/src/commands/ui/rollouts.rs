@@ -5,7 +5,7 @@ use keyhole_proto::v1::{self, rollout_info::Phase};
 use keyhole_terminal::text::natural;
 use maud::{Markup, Render, html};
 
-use super::components::{Badge, Tone, badge, keyed, link, node_link, table, text};
+use super::components::{Badge, Tone, badge, keyed, link, node_link, pluralize, table, text};
 use super::route::ObjectKind;
 
 fn describe(state: State) -> (Tone, &'static str) {
@@ -38,14 +38,13 @@ pub(super) fn replica_badge(replica: &v1::ReplicaInfo) -> Badge {
 }
 
 /// A service is healthy only if every node with a task has said so.
-pub(super) fn service_health(service: &v1::ServiceInfo, report: Option<&v1::RolloutInfo>) -> Badge {
-    let Some(report) = report else { return badge(Tone::Plain, "not checked") };
+pub(super) fn service_health(report: &v1::RolloutInfo) -> Badge {
     let states = report.replicas.iter().map(|replica| describe(replica.state()));
     let worst = states.clone().min();
     if report.unreported_tasks > 0 && worst.is_none_or(|(tone, _)| tone > Tone::Uncertain) {
         return badge(
             Tone::Uncertain,
-            format!("{} of {} unknown", report.unreported_tasks, service.running),
+            format!("{} unknown", pluralize(report.unreported_tasks as usize, "task")),
         );
     }
     match worst {
@@ -60,8 +59,7 @@ pub(super) fn service_health(service: &v1::ServiceInfo, report: Option<&v1::Roll
 
 /// `None` if nothing restarts, has failed or has been proven healthy.
 fn phase_badge(rollout: &v1::RolloutInfo) -> Option<Badge> {
-    let is_complete = rollout.unreported_tasks == 0
-        && rollout.replicas.iter().all(|replica| progress_badge(replica).tone == Tone::Good);
+    let health = service_health(rollout);
     Some(match rollout.phase() {
         Phase::Idle => return None,
         Phase::Failed if rollout.is_paused => badge(Tone::Warning, "paused"),
@@ -69,8 +67,8 @@ fn phase_badge(rollout: &v1::RolloutInfo) -> Option<Badge> {
         Phase::Held => badge(Tone::Warning, "held back"),
         Phase::Waiting => badge(Tone::Busy, "in progress"),
         Phase::Healthy if rollout.summary.is_none() => return None,
-        Phase::Healthy if is_complete => badge(Tone::Good, "complete"),
-        Phase::Healthy => badge(Tone::Uncertain, "incomplete"),
+        Phase::Healthy if health.tone == Tone::Good => badge(Tone::Good, "complete"),
+        Phase::Healthy => health,
     })
 }
 
@@ -96,7 +94,7 @@ fn item(phase: &Badge, rollout: &v1::RolloutInfo) -> Markup {
                     @if let Some(summary) = &rollout.summary { ": " (summary) }
                 }
                 @for note in &rollout.notes { p.quiet { (note) } }
-                @if rollout.phase() == Phase::Failed { @for line in &rollout.advice { p.quiet { (line) } } }
+                @if rollout.phase() == Phase::Failed { p.advice { (rollout.advice.join("\n")) } }
                 @if rollout.phase() != Phase::Healthy && !rollout.replicas.is_empty() { (replica_table(&rollout.replicas)) }
             }
         }

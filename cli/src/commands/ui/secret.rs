@@ -2,7 +2,6 @@
 
 use keyhole_client::manager::object_request;
 use keyhole_domain::rollback_command;
-use keyhole_manager::problems::ProblemKind;
 use keyhole_proto::v1;
 use keyhole_terminal::failure::Failure;
 use keyhole_terminal::text::{natural, size};
@@ -13,7 +12,7 @@ use super::components::{
     table, text,
 };
 use super::context::PageContext;
-use super::problems::{concerning, has_kind, problem_list};
+use super::problems::object_problems;
 use super::rollouts::rollout_section;
 use super::route::ObjectKind;
 use super::tasks::{task_name, used_versions};
@@ -59,17 +58,13 @@ pub(super) async fn page(name: &str, ctx: &mut PageContext<'_>) -> Result<Page, 
     });
     let rollouts = ctx.rollouts_of_secret(&secret.id).await?;
     let problems = ctx.problems_once_loaded().await?;
-    let mut problems = concerning(&problems, ObjectKind::Secret, &secret.name);
-    // The page has newer details on these.
-    let covered = [ProblemKind::StillInUse, ProblemKind::Canary, ProblemKind::Rollout];
-    problems.retain(|problem| !covered.iter().any(|kind| has_kind(problem, *kind)));
     let facts = html! {
         p.quiet { "Version " (status.current) @if !secret.origin.is_empty() { ", from " (secret.origin) } @if secret.is_result { ", rendered from a template" } }
         p { (labels(ObjectKind::Secret, &secret.labels)) }
     };
     let sections = vec![
         heading("secret", &secret.name, &secret.name, &facts),
-        problem_list(&problems),
+        object_problems(&problems, ObjectKind::Secret, &secret.name),
         rotation(&status),
         rollout_section(&rollouts),
         tasks(&status, ctx),
@@ -149,7 +144,7 @@ fn rotation(status: &v1::SecretDelivery) -> Markup {
                 p { "To cancel the canary: " (command(&rollback_command(&[(name, status.current)]))) }
             }
             @for text in readers::idle_holders(status) { p { (text) "." } }
-            @for line in advice::lines(status) { p.quiet { (line) } }
+            p.advice { (advice::lines(status).join("\n")) }
         }
     }
 }

@@ -150,7 +150,7 @@ impl TaskRow<'_> {
         let detail = self.replicas.iter().find_map(|replica| replica.detail.as_ref());
         [
             keyed(&task.id, task_name(&task.id, self.name().as_deref())),
-            html! { (self.state()) " " bdi.quiet { (detail.unwrap_or(&task.reason)) } },
+            html! { (self.state()) div.quiet { bdi { (detail.unwrap_or(&task.reason)) } } },
             html! { @for (secret, entry) in &self.secrets { div { (link(ObjectKind::Secret, secret)) ": " (used_versions(entry)) } } },
             link(ObjectKind::Service, &task.service_name),
             node_link(&task.node_id, &task.node_hostname),

@@ -4,6 +4,8 @@ import { fetchWithToken, requestToken, shareToken } from './token.js';
 
 // How much later than announced an update may come, before the page counts as stale.
 const LATE_DELAY = 2000;
+// Stale data is dimmed at first, so that a short stall does not lose a selection.
+const CLEAR_DELAY = 8000;
 // The server sends a heartbeat twice a second.
 const SILENCE_TIMEOUT = 3000;
 // If the next update takes longer, the page says how old it is.
@@ -15,12 +17,19 @@ const notice = document.getElementById('notice');
 // The next update is late after this time.
 let deadline;
 let silenceTimer;
+let clearTimer;
 let stream;
 
 // Removes all data, because it may be out of date.
 function clear(reason) {
-  if (notice.textContent !== reason) notice.textContent = reason;
+  notice.textContent = reason;
   main.replaceChildren();
+}
+
+function markStale(reason) {
+  if (notice.textContent !== reason) notice.textContent = reason;
+  main.ariaBusy = true;
+  clearTimer ??= setTimeout(() => main.replaceChildren(), CLEAR_DELAY);
 }
 
 function show({ title, sections, within }) {
@@ -29,6 +38,8 @@ function show({ title, sections, within }) {
   page.innerHTML = sections.map((html) => `<section>${html}</section>`).join('');
   patchChildren(main, page.content);
   main.ariaBusy = false;
+  clearTimeout(clearTimer);
+  clearTimer = null;
   const age = `The managers are slow, so this is from ${new Date().toLocaleTimeString()}.`;
   notice.textContent = within > SLOW_DELAY && !main.querySelector('.failure') ? age : '';
   deadline = Date.now() + within + LATE_DELAY;
@@ -38,7 +49,7 @@ function expectHeartbeat() {
   clearTimeout(silenceTimer);
   silenceTimer = setTimeout(() => {
     deadline = null;
-    clear('“keyhole ui” is not responding. Check that process, and your SSH tunnel if you use one.');
+    markStale('“keyhole ui” is not responding. Check that process, and your SSH tunnel if you use one.');
   }, SILENCE_TIMEOUT);
 }
 
@@ -57,7 +68,7 @@ async function readUpdates(body) {
       show(JSON.parse(update));
     } else if (!rest && Date.now() > deadline) {
       // Only a heartbeat proves that the delay is the managers'.
-      clear('The managers are not responding. Nothing is shown, because it could be out of date.');
+      markStale('Waiting for the managers to respond…');
     }
   }
 }
