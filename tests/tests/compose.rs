@@ -172,7 +172,7 @@ fn other_commands(shop: &ComposeProject) {
 
     let above = FILE.replace("target: token.txt", "target: ../token");
     let refused = shop.run("-f - up -d", above.as_bytes());
-    assert!(refused.stderr.contains("target \"../token\" has '..'"), "{refused:?}");
+    assert!(refused.stderr.contains("target \"../token\" contains '..'"), "{refused:?}");
     assert_eq!(shop.run("-f - up -d plain", above.as_bytes()).code, 0, "it concerns only web");
     let unknown = FILE.replace("token_2026", "nosuch");
     let refused = shop.run("-f - up -d", unknown.as_bytes());

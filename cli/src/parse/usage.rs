@@ -209,8 +209,8 @@ mod tests {
             ),
             (
                 &["service", "create", "web", "nginx"],
-                "'keyhole docker service create --name web nginx'",
-                "similar",
+                "'keyhole docker service create --name SERVICE IMAGE'",
+                "nginx",
             ),
             (
                 &["service", "create", "web", "--env", "A=hunter2"],

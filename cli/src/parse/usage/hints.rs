@@ -40,12 +40,7 @@ pub(super) fn improve(
             if word.starts_with('-') && word != "-" {
                 return option_hint(error, typed, &word, argv);
             }
-            let hint = positional_hint(typed)?;
-            // Only `create` has an image after the name of the service.
-            if typed.path == "keyhole service create" {
-                return Some(format!("{hint}\n{}", docker_service_hint(&typed.path, argv)?));
-            }
-            Some(hint.to_owned())
+            positional_hint(typed).map(str::to_owned)
         }
         ErrorKind::InvalidValue => {
             tables::find(tables::VALUES, &typed.path, &text(error, ContextKind::InvalidValue)?)

@@ -162,7 +162,11 @@ pub(super) const POSITIONALS: &[(&str, &str)] = &[
         "to change the value, use 'keyhole secret rotate NAME FILE', with - for standard input",
     ),
     ("keyhole service apply", "the file is an option: 'keyhole service apply --file FILE'"),
-    ("keyhole service create", "to grant a secret: 'keyhole service create SERVICE --secret NAME'"),
+    (
+        "keyhole service create",
+        "to grant a secret: 'keyhole service create SERVICE --secret NAME'\n\
+         to start containers: 'keyhole docker service create --name SERVICE IMAGE'",
+    ),
     (
         "keyhole service update",
         "to grant a secret: 'keyhole service update SERVICE --secret-add NAME'",
@@ -185,7 +189,9 @@ mod tests {
         }
         texts.extend(POSITIONALS.iter().flat_map(|&(path, hint)| [path, hint]));
         let parts = texts.iter().flat_map(|text| text.split('\''));
-        for line in parts.filter(|part| part.starts_with("keyhole ")) {
+        // Docker parses the rest of its own command line.
+        let own = parts.filter(|part| !part.starts_with("keyhole docker "));
+        for line in own.filter(|part| part.starts_with("keyhole ")) {
             let argv: Vec<_> = line.split(' ').map(OsString::from).collect();
             let typed = Invocation::new(&argv);
             assert!(!typed.positionals.concat().contains(char::is_lowercase), "{line}");

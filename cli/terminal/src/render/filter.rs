@@ -26,9 +26,8 @@ impl FromStr for Filter {
     type Err = String;
 
     fn from_str(text: &str) -> Result<Self, String> {
-        let (key, value) = text.split_once('=').ok_or_else(|| {
-            single_dash_advice(text).unwrap_or("a filter must be key=value, for example name=db")
-        })?;
+        let (key, value) =
+            text.split_once('=').ok_or("a filter must be key=value, for example name=db")?;
         let key = key.trim().to_ascii_lowercase();
         let value = value.trim().to_owned();
         let is_label = key == "label" || key == "node.label";
@@ -42,15 +41,6 @@ impl FromStr for Filter {
         };
         let pattern = pattern.transpose().map_err(|error| error.to_string())?;
         Ok(Self { key, value, pattern })
-    }
-}
-
-/// Vault's long options have one dash, and clap reads `-format=json` as `-f ormat=json`.
-fn single_dash_advice(key: &str) -> Option<&'static str> {
-    match key {
-        "ormat" => Some("-format needs two dashes, as in '--format json'"),
-        "ilter" => Some("-filter needs two dashes, as in '--filter name=db'"),
-        _ => None,
     }
 }
 
@@ -70,9 +60,6 @@ impl Filter {
         let Some(filter) = filters.iter().find(|f| !valid_keys.contains(&f.key.as_str())) else {
             return Ok(());
         };
-        if let Some(advice) = single_dash_advice(&filter.key) {
-            return Err(advice.to_owned());
-        }
         Err(format!("invalid filter '{}'; valid filters are {}", filter.key, valid_keys.join(", ")))
     }
 
@@ -214,13 +201,6 @@ mod tests {
     fn filters_with_the_same_key_are_alternatives() {
         assert!(admits(&["node=beta", "node=ALPHA"]));
         assert!(!admits(&["node=beta"]));
-    }
-
-    #[test]
-    fn long_options_with_one_dash_show_the_right_form() {
-        let filters = ["ormat=json".parse().unwrap()];
-        assert!(Filter::check(&filters, &["name"]).unwrap_err().contains("'--format json'"));
-        assert!("ilter".parse::<Filter>().unwrap_err().contains("'--filter name=db'"));
     }
 
     #[test]
