@@ -105,7 +105,7 @@ fn what_docker_refuses_changes_nothing(swarm: &Swarm) {
     swarm.refused("service create -d --name other --limit-memory 1 --secret db_v2 bb");
     swarm.refused("service update -d --limit-memory 1 --secret-add db_v2 app");
     let above = swarm.refused("service create -d --name x --secret source=db_v1,target=../x bb");
-    assert!(above.contains("target \"../x\" has '..'"), "{above}");
+    assert!(above.contains("target \"../x\" contains '..'"), "{above}");
     let after = swarm.machine.cluster.ok(["service", "ls", "--format", "{{.Name}} {{.Secrets}}"]);
     assert_eq!((after.as_str(), before.as_str()), ("app 1\n", "app 1\n"));
     assert_eq!(swarm.grants("app"), "db_v1:db \n");

@@ -106,7 +106,7 @@ fn a_format_1_node_identity_loads_and_a_newer_one_is_rejected() {
     newer.format = 2;
     put(&newer.encode_to_vec());
     let refused = store.load().unwrap_err().to_string();
-    assert!(refused.contains("format 2") && refused.contains("format 1 only"), "{refused}");
+    assert!(refused.contains("format 2") && refused.contains("only format 1"), "{refused}");
 }
 
 /// GUARANTEES G8: one bit of a node's identity file is flipped. The node still reads the right

@@ -31,7 +31,7 @@ fn a_rotated_token_is_rejected_and_joined_nodes_remain() {
     let log = late.log();
     let complaints: Vec<&str> = log.lines().filter(|line| line.starts_with("keyhole: ")).collect();
     assert_eq!(complaints.len(), 1, "one line: {log}");
-    for part in ["not valid", "keyhole cluster join-token worker"] {
+    for part in ["not valid", "keyhole cluster join-token node"] {
         assert!(complaints[0].contains(part), "{part:?} in {log}");
     }
     assert!(!log.contains(old.rsplit('-').next().unwrap()), "the token itself is never said");
