@@ -157,3 +157,21 @@ fn every_mistake_gets_its_reviewed_answer() {
     }
     assert!(faults.is_empty(), "{}", faults.join("\n"));
 }
+
+#[test]
+#[ignore = "needs root"]
+fn following_the_advice_of_secret_rm_removes_the_secret() {
+    let cluster = keyhole_tests::Cluster::start();
+    cluster.ok_with(["secret", "create", "db", "-"], br#"{"user": "shop"}"#);
+    cluster.ok_with(["secret", "apply", "--template", "url", "-"], br#"{{ secret "db" }}"#);
+    cluster.ok(["service", "create", "old", "--secret", "source=db,version=1"]);
+    cluster.ok(["service", "create", "web", "--secret", "source=db,field=user"]);
+    // The grants go first, and then the previous specs.
+    for _ in 0..2 {
+        let advice = cluster.keyhole(["secret", "rm", "db"]).stderr;
+        for command in advice.lines().filter_map(|line| line.strip_prefix("  keyhole ")) {
+            cluster.ok(command.split(' '));
+        }
+    }
+    cluster.ok(["secret", "rm", "db"]);
+}

@@ -204,7 +204,7 @@ fn rm_continues_after_an_error_and_then_fails() {
         ran.err,
         "keyhole: secret 'db10' is in use by the following service(s): web; remove it from them first\n  \
          keyhole service update --secret-rm db10 web\n  \
-         Running tasks lose the file immediately.\n"
+         Running tasks lose a file as soon as its grant is removed.\n"
     );
     assert_eq!(ran.code, 1);
     let ran = keyhole(&["--output", "json", "secret", "history", "none"]);

@@ -4,13 +4,14 @@ use clap::Args;
 use keyhole_client::manager::{ManagerClient, object_request};
 use keyhole_client::options::global::GlobalOptions;
 use keyhole_client::secrets::{lost_rollback_warning, remove};
+use keyhole_proto::v1;
 use keyhole_terminal::console::{Console, for_each};
 use keyhole_terminal::failure::Failure;
 use tonic::Code;
 
 use super::remedy::suggest_secrets;
 
-/// The most services for which an error lists a command.
+/// The most commands that an error lists.
 const MAX_COMMANDS: usize = 10;
 
 /// Arguments of `keyhole secret rm`.
@@ -52,16 +53,37 @@ async fn add_remedy(failure: Failure, manager: &mut ManagerClient, secret: &str)
     let Ok(found) = manager.api.inspect_secret(object_request(secret)).await else {
         return failure;
     };
-    let found = found.into_inner();
-    let mut lines = Vec::new();
-    for service in found.services.iter().take(MAX_COMMANDS) {
-        lines.push(format!("keyhole service update --secret-rm {} {service}", found.name));
-    }
-    if found.services.len() > MAX_COMMANDS {
-        lines.push(format!("to list the other services: keyhole secret access {}", found.name));
+    let Ok(list) = manager.api.list_services(v1::ListRequest {}).await else { return failure };
+    let v1::SecretInfo { name, templates, .. } = found.into_inner();
+    let services = list.into_inner().services;
+    let mut lines: Vec<_> =
+        services.iter().filter_map(|service| release_command(service, &name)).collect();
+    lines.sort();
+    lines.extend(templates.iter().map(|template| format!("keyhole secret rm {template}")));
+    if lines.len() > MAX_COMMANDS {
+        lines.truncate(MAX_COMMANDS);
+        lines.push(format!("to list the others: keyhole secret access {name}"));
     }
     if !lines.is_empty() {
-        lines.push("Running tasks lose the file immediately.".to_owned());
+        lines.push("Running tasks lose a file as soon as its grant is removed.".to_owned());
     }
     failure.with_details(lines)
+}
+
+/// The next command that frees a secret from a service. `None` if the service does not hold it.
+fn release_command(service: &v1::ServiceInfo, secret: &str) -> Option<String> {
+    let name = &service.name;
+    let is_granted = service
+        .spec
+        .iter()
+        .flat_map(|spec| &spec.grants)
+        .any(|grant| grant.secret_name == secret || grant.field_source == secret);
+    if is_granted {
+        return Some(format!("keyhole service update --secret-rm {secret} {name}"));
+    }
+    // The manager clears the plain grants of a previous spec by itself.
+    let is_kept = service.previous.iter().flat_map(|spec| &spec.grants).any(|grant| {
+        (grant.secret_name == secret && grant.pinned != 0) || grant.field_source == secret
+    });
+    is_kept.then(|| format!("keyhole service update --force {name}"))
 }
