@@ -131,6 +131,10 @@ fn a_rollout_shows_each_unit_and_why_it_has_paused() {
     }
     browser.wait_for_text("critical tasks failing");
     check_layout(&mut browser, "paused");
+    browser.open(&ui.address("/secrets/pw"));
+    browser.wait_for_text("do not reload or restart");
+    browser.wait_for_text("critical tasks failing");
+    assert!(systemd.run("keyhole secret status pw").stderr.contains("do not reload or restart"));
     browser.open(&ui.address("/secrets"));
     browser.wait_for_first_row("pw ✕ tasks failing");
 }

@@ -5,13 +5,31 @@
 
 use keyhole_domain::{HoldKind, OnRotate, ReadPattern, SecretName};
 use keyhole_proto::v1;
+use keyhole_proto::v1::rollout_info::Phase;
 use keyhole_terminal::text::shell_quote;
 use keyhole_wire::records::hold_kind_from_proto;
 
 use super::readers::{outdated, task_location};
 
+/// As [`lines`], unless the new version has broken a service: reloading others would spread it.
+pub(in crate::commands) fn next_steps(
+    secret: &v1::SecretDelivery,
+    rollouts: &[v1::RolloutInfo],
+) -> Vec<String> {
+    let Some(failed) = rollouts.iter().find(|rollout| rollout.phase() == Phase::Failed) else {
+        return lines(secret);
+    };
+    let service =
+        if failed.service.is_empty() { "a service outside your scope" } else { &failed.service };
+    let mut steps = vec![format!(
+        "The latest change failed in {service}, so do not reload or restart other tasks yet."
+    )];
+    steps.extend(failed.advice.iter().map(|line| format!("  {line}")));
+    steps
+}
+
 /// The advice for the first outdated task. Empty if there is none.
-pub(in crate::commands) fn lines(secret: &v1::SecretDelivery) -> Vec<String> {
+pub(super) fn lines(secret: &v1::SecretDelivery) -> Vec<String> {
     let Some((task, reads)) = secret
         .tasks
         .iter()

@@ -5,6 +5,7 @@ use std::collections::BTreeSet;
 use clap::Args;
 use keyhole_client::manager::{ManagerClient, failure_about, object_request};
 use keyhole_client::options::global::GlobalOptions;
+use keyhole_client::secrets::rollouts;
 use keyhole_domain::Verdict;
 use keyhole_proto::v1;
 use keyhole_terminal::console::Console;
@@ -93,7 +94,9 @@ impl SecretStatusArgs {
         console.print(&listing.show(&rows)?)?;
         // The error of a wait has the same advice.
         if is_table && outcome.is_ok() {
-            advice::lines(&delivery).iter().for_each(|line| console.note(line));
+            let secret = v1::SecretChanged { id: delivery.id.clone(), ..Default::default() };
+            let rollouts = rollouts(&mut manager, &[secret]).await?.into_inner().rollouts;
+            advice::next_steps(&delivery, &rollouts).iter().for_each(|line| console.note(line));
         }
         outcome
     }

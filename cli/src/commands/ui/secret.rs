@@ -65,7 +65,7 @@ pub(super) async fn page(name: &str, ctx: &mut PageContext<'_>) -> Result<Page, 
     let sections = vec![
         heading("secret", &secret.name, &secret.name, &facts),
         object_problems(&problems, ObjectKind::Secret, &secret.name),
-        rotation(&status),
+        rotation(&status, &rollouts),
         rollout_section(&rollouts),
         tasks(&status, ctx),
         versions(&secret, ctx),
@@ -115,7 +115,7 @@ pub(super) fn delivery_badge(mut status: v1::SecretDelivery) -> Badge {
     }
 }
 
-fn rotation(status: &v1::SecretDelivery) -> Markup {
+fn rotation(status: &v1::SecretDelivery, rollouts: &[v1::RolloutInfo]) -> Markup {
     let counts = segment_counts(status);
     let total: usize = counts.iter().sum();
     let summary = readers::summary(status);
@@ -144,7 +144,7 @@ fn rotation(status: &v1::SecretDelivery) -> Markup {
                 p { "To cancel the canary: " (command(&rollback_command(&[(name, status.current)]))) }
             }
             @for text in readers::idle_holders(status) { p { (text) "." } }
-            p.advice { (advice::lines(status).join("\n")) }
+            p.advice { (advice::next_steps(status, rollouts).join("\n")) }
         }
     }
 }

@@ -184,8 +184,8 @@ impl Collector<'_> {
                 .all(|canary| canary.may_move || visible.state.is_task_running(&canary.task));
             let advice = if all_alive {
                 format!(
-                    "if no command is still monitoring it, promote it with --to {}, or cancel the \
-                     canary",
+                    "if no command is still monitoring it, check its tasks; if they work, promote \
+                     it with --to {}; to cancel the canary",
                     canary_version.version
                 )
             } else {
