@@ -55,7 +55,7 @@ fn lists_show_the_worst_row_first_and_filter_by_label() {
     let ui = Ui::for_cluster(cluster);
     let mut browser = Browser::start(cluster.test_env());
     browser.open(&ui.address("/services"));
-    browser.wait_for_text("web ✓ healthy");
+    browser.wait_for_text("web ✓ 1 healthy");
     browser.wait_for_first_row("batch ○ not running");
 
     // By its name, this secret belongs on the second page.
@@ -106,6 +106,14 @@ fn a_rollout_shows_each_unit_and_why_it_has_paused() {
         browser.wait_for_first_row(unit);
         browser.wait_for_first_row("✓ healthy pw: version 1");
     }
+
+    systemd.ok("systemctl kill --kill-who=main -s USR1 b");
+    browser.open(&ui.address("/services"));
+    browser.wait_for_first_row("web ✕ 1 of 2 failed");
+    systemd.ok("systemctl restart b");
+    browser.wait_for_first_row("web ✓ 2 healthy");
+    browser.open(&ui.address("/secrets"));
+    browser.wait_for_first_row("2 of 2 read");
 
     browser.open(&ui.address("/secrets/pw"));
     systemd.ok("echo two | keyhole secret rotate pw -");

@@ -49,7 +49,8 @@ pub(super) fn service_health(report: &v1::RolloutInfo) -> Badge {
     }
     match worst {
         None => badge(Tone::Plain, "not running"),
-        Some((Tone::Good, _)) => badge(Tone::Good, "healthy"),
+        // Keyhole does not know how many replicas there should be, so it says how many it sees.
+        Some((Tone::Good, _)) => badge(Tone::Good, format!("{} healthy", report.replicas.len())),
         Some((tone, word)) => {
             let count = states.filter(|state| *state == (tone, word)).count();
             badge(tone, format!("{count} of {} {word}", report.replicas.len()))
@@ -65,6 +66,7 @@ fn phase_badge(rollout: &v1::RolloutInfo) -> Option<Badge> {
         Phase::Failed if rollout.is_paused => badge(Tone::Warning, "paused"),
         Phase::Failed => badge(Tone::Critical, "failed"),
         Phase::Held => badge(Tone::Warning, "held back"),
+        Phase::Waiting if health.tone <= Tone::Warning => health,
         Phase::Waiting => badge(Tone::Busy, "in progress"),
         Phase::Healthy if rollout.summary.is_none() => return None,
         Phase::Healthy if health.tone == Tone::Good => badge(Tone::Good, "complete"),

@@ -41,13 +41,16 @@ const SEGMENTS: [(Segment, &str, Tone); 7] = [
 const SHOWN_NODES: usize = 8;
 
 pub(super) async fn page(name: &str, ctx: &mut PageContext<'_>) -> Result<Page, Failure> {
-    let secret = ctx.manager.api.inspect_secret(object_request(name)).await?.into_inner();
+    let mut secret = ctx.manager.api.inspect_secret(object_request(name)).await?.into_inner();
     let query = v1::AuditQuestion {
         kind: v1::AuditKind::Access.into(),
         secret: secret.name.clone(),
         ..Default::default()
     };
     let access = ctx.audit(query).await?;
+    if access.is_none() {
+        secret.services = all_users(&secret, ctx).await?;
+    }
     let mut status = ctx.manager.api.secret_status(object_request(&secret.id)).await?.into_inner();
     status.tasks = status::one_per_task(&status);
     let order = |task: &v1::TaskDelivery| std::cmp::Reverse(status::progress(task));
@@ -67,11 +70,25 @@ pub(super) async fn page(name: &str, ctx: &mut PageContext<'_>) -> Result<Page, 
         object_problems(&problems, ObjectKind::Secret, &secret.name),
         rotation(&status, &rollouts),
         rollout_section(&rollouts),
-        tasks(&status, ctx),
+        tasks(&status, &rollouts, ctx),
         versions(&secret, ctx),
         access_section(&secret, access.as_ref()),
     ];
     Ok(Page { title: secret.name, sections })
+}
+
+/// Unlike `inspect`, a search also lists the services that have a field or a rendered secret.
+async fn all_users(
+    secret: &v1::SecretInfo,
+    ctx: &mut PageContext<'_>,
+) -> Result<Vec<String>, Failure> {
+    let request = v1::SearchRequest {
+        of: v1::search_request::Of::Secrets.into(),
+        first: vec![secret.name.clone()],
+        ..Default::default()
+    };
+    let found = ctx.manager.api.search(request).await?.into_inner().secrets;
+    Ok(found.iter().find(|hit| hit.id == secret.id).unwrap_or(secret).services.clone())
 }
 
 fn task_segment(task: &v1::TaskDelivery, status: &v1::SecretDelivery) -> Segment {
@@ -149,7 +166,12 @@ fn rotation(status: &v1::SecretDelivery, rollouts: &[v1::RolloutInfo]) -> Markup
     }
 }
 
-fn tasks(status: &v1::SecretDelivery, ctx: &PageContext<'_>) -> Markup {
+fn tasks(
+    status: &v1::SecretDelivery,
+    rollouts: &[v1::RolloutInfo],
+    ctx: &PageContext<'_>,
+) -> Markup {
+    let replicas = rollouts.iter().flat_map(|rollout| &rollout.replicas);
     let rows = status.tasks.iter().map(|task| {
         let progress = status::progress(task);
         let segment = SEGMENTS.iter().find(|(segment, ..)| *segment == task_segment(task, status));
@@ -159,6 +181,7 @@ fn tasks(status: &v1::SecretDelivery, ctx: &PageContext<'_>) -> Markup {
             .map(|reads| &reads.program)
             .filter(|program| !program.is_empty() && progress != TaskProgress::Outdated);
         let name = if task.pod.is_empty() { readers::workload(task) } else { Some(task.pod.as_str()) };
+        let name = name.or_else(|| Some(&replicas.clone().find(|replica| replica.task == task.task)?.name));
         [
             keyed(format!("{} {}", task.node, task.task), task_name(&task.task, name)),
             html! { @if let Some((_, word, tone)) = segment { (badge(*tone, *word)) } },
@@ -196,7 +219,7 @@ fn access_section(secret: &v1::SecretInfo, access: Option<&v1::AuditAnswer>) -> 
     let Some(access) = access else {
         return html! {
             h2 { "Who has access" }
-            p { "Services in your scope with a grant: " (links(ObjectKind::Service, &secret.services)) }
+            p { "Services in your scope: " (links(ObjectKind::Service, &secret.services)) }
             p.quiet { "Only an admin or an auditor sees the whole list." }
         };
     };

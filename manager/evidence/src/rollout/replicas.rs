@@ -5,11 +5,11 @@
 use keyhole_state::{ReplicaRef, Rollout, Service, State};
 
 use super::successors::Occupant;
-use super::{Health, Inputs, Observation, Phase, Replica, assess};
+use super::{Exit, ExitStatus, Health, Inputs, Observation, Phase, Replica, assess};
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum ReplicaState {
-    /// It has crashed after the change, or has paused the rollout.
+    /// It has crashed, or has paused the rollout.
     Failed,
     Unhealthy,
     /// Its platform does not report its health.
@@ -51,6 +51,9 @@ pub fn replica_statuses(
             state,
             detail: replica.detail.clone(),
         });
+    }
+    for exit in observed.exits.iter().filter(|exit| inputs.is_down_after_crash(exit)) {
+        set_state(&mut statuses, &exit.id, ReplicaState::Failed, Some(exit.status.to_string()));
     }
     if rollout.is_idle() {
         return statuses;
@@ -106,6 +109,17 @@ fn set_state(
 }
 
 impl Inputs<'_> {
+    /// Whether a unit or container has crashed, for any reason, and has not run since.
+    fn is_down_after_crash(self, exit: &Exit) -> bool {
+        let has_crashed =
+            !matches!(exit.status, ExitStatus::Code(0) | ExitStatus::Stopped | ExitStatus::Unknown);
+        has_crashed
+            && exit.can_start
+            && exit.id.has_stable_name()
+            && self.last_exit(&exit.id).is_some_and(|last| last.at == exit.at)
+            && !self.observed.replicas.iter().any(|replica| replica.id.is_same_slot(&exit.id))
+    }
+
     fn running_state(self, replica: &Replica) -> ReplicaState {
         match self.health(replica) {
             Health::Unhealthy => return ReplicaState::Unhealthy,
