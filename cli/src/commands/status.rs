@@ -160,6 +160,9 @@ impl Report {
         if self.0.problems.iter().all(|problem| problem.exit_code == 0) {
             text += "Nothing needs you\n";
         }
+        if self.with_kinds(&[ProblemKind::NoQuorum]).next().is_some() {
+            text += "This list is incomplete: secrets, services and nodes cannot be checked\n";
+        }
         if listed.len() < self.0.problems.len() {
             text += "There is more that your role or scope does not show\n";
         }

@@ -86,7 +86,10 @@ pub(super) fn parse_sources(
         [name] if options.generate && !name.contains('=') => {
             Ok(vec![ValueSource { name: name.clone(), source: PathBuf::new() }])
         }
-        _ if options.generate => Err(Failure::usage("--generate takes one name, and no file")),
+        _ if options.generate => Err(Failure::usage(
+            "--generate takes one name, and no file; durations are written as --canary=30s or \
+             --wait-timeout 30s",
+        )),
         _ => parse(args).map_err(Failure::usage),
     }
 }

@@ -42,6 +42,12 @@ pub(super) const COMMANDS: &[Row] = &[
     (&["keyhole"], &["kv delete", "kv destroy"], "use 'keyhole secret rm NAME'"),
     (&["keyhole"], &["kv"], "use 'keyhole secret'"),
     (&["keyhole"], &["version"], "use 'keyhole --version'"),
+    (&["keyhole"], &["rollout undo"], "use 'keyhole secret rollback NAME'"),
+    (
+        &["keyhole"],
+        &["rollout"],
+        "to follow a rollout, use 'keyhole secret status --wait=read NAME'",
+    ),
     (
         &["keyhole", "keyhole operator"],
         &["login", "auth"],
@@ -121,6 +127,16 @@ pub(super) const DOCKER_COMMANDS: [(&str, &[&str]); 2] = [
 pub(super) const OPTIONS: &[Row] = &[
     (&["keyhole"], &["-v"], "use 'keyhole --version'"),
     (
+        &["keyhole secret ls", "keyhole service ls"],
+        &["-l", "--label", "--selector"],
+        "use '--filter label=KEY=VALUE'",
+    ),
+    (
+        &["keyhole secret update"],
+        &["--expires"],
+        "an expiry date belongs to a version: 'keyhole secret rotate --expires DATE NAME FILE'",
+    ),
+    (
         &["keyhole secret create", "keyhole secret rotate", "keyhole secret update"],
         &["--value", "--from-literal", "--from-file", "--file", "--data", "--stdin"],
         WRITE_VALUE,
@@ -151,6 +167,11 @@ pub(super) const VALUES: &[Row] = &[(
 /// Commands, each with the hint for a positional argument that it does not accept.
 pub(super) const POSITIONALS: &[(&str, &str)] = &[
     ("keyhole cluster join", JOIN_TOKEN),
+    (
+        "keyhole status",
+        "for one secret: 'keyhole secret status NAME'\n\
+         for one service: 'keyhole service ps SERVICE'",
+    ),
     (
         "keyhole cluster restore",
         "the backup is an option: 'keyhole cluster restore --from FILE --data-dir DIR'",
