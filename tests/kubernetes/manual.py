@@ -1,29 +1,68 @@
-"""Types the blocks of docs/KUBERNETES.md, and compares the output with the page."""
+"""Types the blocks of the pages docs/*/kubernetes.md, and compares the output with the page."""
 
 import re
+from enum import Enum
 from functools import partial
 
 from cluster import ROOT, Cluster, until
 
-PAGE = (ROOT / "docs/KUBERNETES.md").read_text()
-BLOCK = re.compile(r"^```(\w+) ?(\S*)\n(.*?)^```", re.MULTILINE | re.DOTALL)
+DOCS = ROOT / "docs"
+BLOCK = re.compile(r"^```(\w*) ?(\S*)\n(.*?)^```", re.MULTILINE | re.DOTALL)
 
 
-def type_sections(cluster: Cluster, first: str, end: str | None, skip: str | None = None) -> None:
-    """Types from the heading `first` up to the heading `end`, except commands that begin with `skip`."""
-    text = PAGE[PAGE.index(f"\n## {first}\n") : PAGE.index(f"\n## {end}\n") if end else None]
-    for language, file, block in BLOCK.findall(text):
-        if file:
-            (cluster.home / file).write_text(block)
-            continue
-        assert language == "console", f"nobody types this block: {block}"
-        for step in f"\n{block}".split("\n$ ")[1:]:
-            command, _, expected = step.partition("\n")
-            if skip and command.startswith(skip):
-                continue
-            # A person looks at a log later than this test does.
-            seconds = 60 if command.startswith("kubectl logs") else 0
-            until(command, partial(says, cluster, command, expected.strip()), seconds)
+class Section(Enum):
+    """Every section that has blocks, as the directory of its page and its heading."""
+
+    INSTALL = ("apps", "Install the Helm chart")
+    CONNECT = ("apps", "Connect from your laptop")
+    MOUNT = ("apps", "Mount a secret in a pod")
+    NIGHTLY_BACKUPS = ("production", "Nightly backups")
+    FETCH_BACKUP = ("production", "Fetch and test a backup")
+    MANUAL_BACKUP = ("production", "Back up manually")
+    LOST_QUORUM = ("troubleshoot", "Recover a lost quorum")
+    RESTORE = ("troubleshoot", "Restore from a backup")
+    STAGING = ("reference", "Staging and production")
+    VARIABLES = ("reference", "Environment variables")
+    VAULT = ("reference", "Sync from Vault")
+    UNINSTALL = ("reference", "Uninstall")
+
+
+typed_sections: set[Section] = set()
+
+
+def read_blocks() -> dict[tuple[str, str], list[tuple[str, str, str]]]:
+    """The language, file name and text of each block, by the value of its `Section`."""
+    sections = {}
+    for page in DOCS.rglob("kubernetes.md"):
+        for text in page.read_text().split("\n## "):
+            key = (str(page.parent.relative_to(DOCS)), text.partition("\n")[0])
+            blocks = BLOCK.findall(text)
+            assert text.count("```") == 2 * len(blocks), f"{key} has an indented or malformed block"
+            for language, file, block in blocks:
+                assert file or (language == "console" and block.startswith("$ ")), f"nobody types this block: {block}"
+            if blocks:
+                assert key not in sections, f"duplicate heading: {key}"
+                sections[key] = blocks
+    return sections
+
+
+def type_sections(cluster: Cluster, *sections: Section) -> None:
+    blocks = read_blocks()
+    for section in sections:
+        for _, file, block in blocks[section.value]:
+            if file:
+                (cluster.home / file).write_text(block)
+            else:
+                type_commands(cluster, block)
+        typed_sections.add(section)
+
+
+def type_commands(cluster: Cluster, block: str) -> None:
+    for step in f"\n{block}".split("\n$ ")[1:]:
+        command, _, expected = step.partition("\n")
+        # A person looks at a log later than this test does.
+        seconds = 60 if command.startswith("kubectl logs") else 0
+        until(command, partial(says, cluster, command, expected.strip()), seconds)
 
 
 def says(cluster: Cluster, command: str, expected: str) -> bool:
@@ -33,9 +72,14 @@ def says(cluster: Cluster, command: str, expected: str) -> bool:
     return True
 
 
-def check_summary() -> None:
-    """The lines at the top are not typed, so each has to come again."""
-    top, rest = PAGE.split("\n## ", 1)
-    for _, _, block in BLOCK.findall(top):
-        for line in block.splitlines():
-            assert f"{line}\n" in rest, f"nobody types this line: {line}"
+def check_all_listed() -> None:
+    """Needs no cluster, so a partial run also notices a block in a new section."""
+    found, listed = set(read_blocks()), {section.value for section in Section}
+    assert found <= listed, f"nobody types the blocks in {found - listed}"
+    assert listed <= found, f"the pages have no blocks in {listed - found}"
+
+
+def check_all_typed() -> None:
+    """Holds only after all scenes have run."""
+    untyped = set(Section) - typed_sections
+    assert not untyped, f"no scene types {untyped}"

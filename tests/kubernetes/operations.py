@@ -4,6 +4,7 @@ import json
 
 import manual
 from cluster import SECRET, Cluster, no_read_fails, until
+from manual import Section
 
 VAULT_SERVICE = """
 apiVersion: v1
@@ -37,7 +38,7 @@ def vault(cluster: Cluster) -> None:
         "vault auth enable kubernetes && kubectl create token -n keyhole keyhole-manager | vault write auth/kubernetes/config"
         " kubernetes_host=https://10.244.0.1:6443 kubernetes_ca_cert=@../cert.pem token_reviewer_jwt=-"
     )
-    manual.type_sections(cluster, "Sync from Vault", "Nightly backups")
+    manual.type_sections(cluster, Section.VAULT)
     cluster.run("""echo 'every = "1s"' >>rotator.toml""")
     upgrade = "helm upgrade keyhole packaging/kubernetes -n keyhole --reuse-values --wait"
     cluster.run(f"{upgrade} --set-file rotator.config=rotator.toml")
@@ -51,7 +52,7 @@ def vault(cluster: Cluster) -> None:
 
 def nightly_backup(cluster: Cluster) -> None:
     assert '"backup"' in problems(cluster)
-    manual.type_sections(cluster, "Nightly backups", "Most managers are lost")
+    manual.type_sections(cluster, Section.NIGHTLY_BACKUPS, Section.FETCH_BACKUP)
     assert '"backup"' not in problems(cluster)
     cluster.run("kubectl delete job -n keyhole first")
 
@@ -64,7 +65,7 @@ def lost_quorum(cluster: Cluster) -> None:
     with no_read_fails(cluster):
         cluster.run("kubectl delete -n keyhole pvc/data-keyhole-manager-{0,2} pod/keyhole-manager-{0,2}")
         until("the pointer to the recipe", lambda: "Most managers are lost" in problems(cluster, survivor))
-        manual.type_sections(cluster, "Most managers are lost", "Back up and restore")
+        manual.type_sections(cluster, Section.LOST_QUORUM)
         cluster.await_managers()
     cluster.start_pod("later")
     assert cluster.inside("later", f"cat {SECRET}") == "after the backup"
@@ -86,7 +87,7 @@ def stale_restore(cluster: Cluster) -> None:
     cluster.run("keyhole cluster ca --rotate")
     until("the node's new certificate", lambda: identity.read_bytes() != before)
     cluster.rotate("lost")
-    manual.type_sections(cluster, "Back up and restore", "Uninstall", skip="keyhole cluster backup")
+    manual.type_sections(cluster, Section.RESTORE)
     cluster.run("rm -r .keyhole && mv contexts-before .keyhole")
     until("the restored value", lambda: cluster.inside("web", f"cat {SECRET}") == "in the backup", 300)
     cluster.await_managers()

@@ -24,6 +24,7 @@ from cluster import (
     until,
     volume,
 )
+from manual import Section
 
 ONE_FILE = [
     {"name": "s", "mountPath": "/run/secrets"},
@@ -32,9 +33,8 @@ ONE_FILE = [
 
 
 def install(cluster: Cluster) -> None:
-    manual.check_summary()
     cluster.run(f"ctr -n k8s.io images import {cluster.folder}/keyhole.tar")
-    manual.type_sections(cluster, "Install", "Upgrades and failures")
+    manual.type_sections(cluster, Section.INSTALL, Section.CONNECT, Section.MOUNT, Section.STAGING, Section.VARIABLES)
     # port-forward would end with its manager, and the Service has none for a moment when the kubelet restarts.
     managers = ",".join(f"keyhole-manager-{n}.keyhole-manager.keyhole.svc.cluster.local:7070" for n in range(3))
     cluster.run("umask 077; keyhole operator create tests --role admin --out tests.toml")
@@ -259,7 +259,7 @@ def power_cut(cluster: Cluster) -> None:
 
 def restore(cluster: Cluster) -> None:
     (cluster.home / "passphrase").write_text("correct horse battery staple")
-    manual.type_sections(cluster, "Back up and restore", "Uninstall")
+    manual.type_sections(cluster, Section.MANUAL_BACKUP, Section.RESTORE)
     cluster.await_managers()
     until("the node", lambda: cluster.run("keyhole node ls --format '{{.Status}}'") == "Ready")
     cluster.rotate("restored")
@@ -297,7 +297,7 @@ def uninstall(cluster: Cluster) -> None:
 
     assert mounts()
     cluster.run("kubectl delete pod -n shop web --now")
-    manual.type_sections(cluster, "Uninstall", None)
+    manual.type_sections(cluster, Section.UNINSTALL)
     until("all mounts to go", lambda: not mounts())
 
 
@@ -352,6 +352,7 @@ def main(folder: str, *names: str) -> None:
         sys.exit(f"test-kubernetes: there are only these scenes: {' '.join(known)}")
     if "--user-namespaces" in names:
         os.environ["NEWER_PROGRAMS"] = f"{os.environ['KUBERNETES_PROGRAMS']}/newer/usr/bin"
+    manual.check_all_listed()
     cluster = Cluster(Path(folder))
     cluster.boot()
     for scene in [install, *([known[name] for name in names] or SCENES)]:
@@ -362,6 +363,8 @@ def main(folder: str, *names: str) -> None:
             print(f"test-kubernetes: {scene.__name__} has failed\n{cluster.report()}", flush=True)
             raise
         print(f"test-kubernetes: {scene.__name__} has passed in {time.monotonic() - began:.0f} s", flush=True)
+    if not names:
+        manual.check_all_typed()
 
 
 if __name__ == "__main__":
