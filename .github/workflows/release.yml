@@ -8,7 +8,8 @@ permissions:
   contents: read
 
 env:
-  # The checksums are reproducible only with the same compiler. See docs/INSTALL.md before you choose an older one.
+  # The checksums are reproducible only with the same compiler.
+  # See docs/reference/installation.md before you choose an older one.
   RUSTUP_TOOLCHAIN: 1.97.1
 
 jobs:

@@ -28,9 +28,9 @@ resourceQuota: true
 #   topologySpreadConstraints                       labelSelector defaults to the component's pods
 
 manager:
-  # Before you lower this, see "Upgrades and failures" in docs/KUBERNETES.md.
+  # Before you lower this, see "Scale down the managers" in docs/reference/kubernetes.md.
   replicas: 3
-  # The surviving pod to recover a lost quorum from. Before you set it, read "Most managers are lost" in docs/KUBERNETES.md.
+  # The surviving pod to recover a lost quorum from. Before you set it, read "Recover a lost quorum" in docs/troubleshoot/kubernetes.md.
   recoverFrom: ""
   # With `required`, two managers never share a machine.
   antiAffinity: preferred
@@ -46,7 +46,7 @@ manager:
   nodeSelector: {}
   tolerations: []
   priorityClassName: ""
-  # The auto-unlock program for a cluster with autolock, and the volume that contains it; see docs/UNLOCK.md.
+  # The auto-unlock program for a cluster with autolock, and the volume that contains it; see docs/reference/auto-unlock.md.
   unlock:
     program: ""
     # A volume source, such as {hostPath: {path: /opt/unlock}}.
@@ -67,7 +67,7 @@ node:
   # Extra arguments for `keyhole node run`.
   extraArgs: []
 
-# A CronJob that writes encrypted backups; see "Nightly backups" in docs/KUBERNETES.md.
+# A CronJob that writes encrypted backups; see "Nightly backups" in docs/production/kubernetes.md.
 backup:
   enabled: false
   schedule: "17 3 * * *"
@@ -80,7 +80,7 @@ backup:
   resources:
     requests: {cpu: 10m, memory: 32Mi}
 
-# A rotator that syncs secrets from Vault; see "Sync from Vault" in docs/KUBERNETES.md.
+# A rotator that syncs secrets from Vault; see "Sync from Vault" in docs/reference/kubernetes.md.
 rotator:
   enabled: false
   # The contents of rotator.toml.

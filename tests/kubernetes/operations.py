@@ -64,7 +64,7 @@ def lost_quorum(cluster: Cluster) -> None:
     cluster.run(f"{survivor} secret ls")
     with no_read_fails(cluster):
         cluster.run("kubectl delete -n keyhole pvc/data-keyhole-manager-{0,2} pod/keyhole-manager-{0,2}")
-        until("the pointer to the recipe", lambda: "Most managers are lost" in problems(cluster, survivor))
+        until("the pointer to the recipe", lambda: "Recover a lost quorum" in problems(cluster, survivor))
         manual.type_sections(cluster, Section.LOST_QUORUM)
         cluster.await_managers()
     cluster.start_pod("later")

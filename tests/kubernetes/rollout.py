@@ -1,4 +1,4 @@
-"""Random good and bad values for a Deployment, judged by a client (GUARANTEES G38). See tests/tests/rollout.rs."""
+"""Random good and bad values for a Deployment, judged by a client (guarantee G38). See tests/tests/rollout.rs."""
 
 import json
 import os

@@ -105,7 +105,7 @@ class Holder:
         os.execv(sys.executable, [*sys.orig_argv[: -len(sys.argv)], *sys.argv[:3], state])
 
     def forget(self) -> None:
-        """A descendant has read. GUARANTEES exempts what an earlier one has brought."""
+        """A descendant has read. Guarantee G30 exempts what an earlier one has brought."""
         self.from_child = 0
 
     def look(self) -> None:

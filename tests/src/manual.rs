@@ -15,6 +15,12 @@ use crate::test_env::TestEnv;
 
 /// Shell functions for the setup scripts in `tests/manual`.
 const FUNCTIONS: &str = include_str!("../manual/functions.sh");
+/// Files of the package that setup scripts find in `/tmp/test`.
+const PACKAGE_FILES: [(&str, &str); 3] = [
+    ("keyhole.rules.yml", include_str!("../../packaging/prometheus/keyhole.rules.yml")),
+    ("prerm", include_str!("../../packaging/scripts/prerm")),
+    ("postrm", include_str!("../../packaging/scripts/postrm")),
+];
 
 /// Machines on one network: `manager-N` has the address 10.0.0.N, and `node-N` 10.0.0.1N.
 #[derive(Debug, Default)]
@@ -78,6 +84,9 @@ impl Machines {
         machine.ok(&format!("hostname {name}; mkdir /home/reader"));
         let images = include_str!("../images/databases");
         fs::write(machine.dir().join("databases"), images).expect("the test owns the directory");
+        for (file, text) in PACKAGE_FILES {
+            fs::write(machine.dir().join(file), text).expect("the test owns the directory");
+        }
         let hub = self.first.as_ref().map_or(&machine, |first| &self.running[first].0);
         machine.attach_to_bridge(hub, &address);
         self.first.get_or_insert_with(|| name.to_owned());

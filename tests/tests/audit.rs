@@ -1,4 +1,4 @@
-//! The managers' audit log (GUARANTEES G10, G11 and G21). Its lines form a hash chain, and the
+//! The managers' audit log (guarantees G10, G11 and G21). Its lines form a hash chain, and the
 //! cluster keeps some hashes as checkpoints. `audit verify` uses both to detect and locate
 //! tampering.
 

@@ -1,4 +1,4 @@
-//! Audit queries (GUARANTEES G33).
+//! Audit queries (guarantee G33).
 
 use std::fs;
 use std::sync::Arc;

@@ -1,4 +1,4 @@
-//! A backup opens with a passphrase or with an age identity (GUARANTEES G22). The tests save
+//! A backup opens with a passphrase or with an age identity (guarantee G22). The tests save
 //! passphrase files as different editors do. They use identities of both kinds, with and without
 //! post-quantum keys. They also check the work factor of a passphrase, which decides how long one
 //! guess takes.

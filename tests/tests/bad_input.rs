@@ -1,5 +1,5 @@
 //! Unauthenticated callers and faulty programs send invalid input to every port and socket
-//! (GUARANTEES G15 and G16). Clocks jump, and disks fail. The caller gets a clear error, and the
+//! (guarantees G15 and G16). Clocks jump, and disks fail. The caller gets a clear error, and the
 //! daemons keep running.
 
 use std::fs::File;

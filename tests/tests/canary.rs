@@ -1,4 +1,4 @@
-//! A bad value stops at the first task (GUARANTEES G35).
+//! A bad value stops at the first task (guarantee G35).
 
 use std::fs;
 use std::time::Duration;

@@ -1,4 +1,4 @@
-//! `keyhole dev` (GUARANTEES G14): a command finds its secrets, and nothing is left behind, however
+//! `keyhole dev` (guarantee G14): a command finds its secrets, and nothing is left behind, however
 //! `keyhole dev` exits.
 
 use std::io::Write;

@@ -1,4 +1,4 @@
-//! A manager on a failing disk (GUARANTEES G7 and G8). A fixed script makes changes repeatedly. In
+//! A manager on a failing disk (guarantees G7 and G8). A fixed script makes changes repeatedly. In
 //! each run, a different file operation of the manager fails. In other runs, the power fails after
 //! an operation. At the next start, every acknowledged change is there, and no change is partly
 //! applied. If a file is damaged, the manager may refuse to start, but has to name the file.

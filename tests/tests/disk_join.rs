@@ -1,4 +1,4 @@
-//! A new manager joins a cluster, but its disk fails (GUARANTEES G7). The new manager receives a
+//! A new manager joins a cluster, but its disk fails (guarantee G7). The new manager receives a
 //! snapshot and later log entries. In each run, a different disk operation fails, or the power
 //! fails just before an operation. The cluster keeps working. In the end the new manager joins: it
 //! continues where it stopped, or begins again with an empty directory.

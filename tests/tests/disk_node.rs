@@ -1,4 +1,4 @@
-//! A node's own files on a failing disk: its identity and its list of tasks (GUARANTEES G8). In
+//! A node's own files on a failing disk: its identity and its list of tasks (guarantee G8). In
 //! each run, a different operation fails, or the power fails after an operation. Every acknowledged
 //! change is there afterwards, and no change is partly applied.
 

@@ -1,4 +1,4 @@
-//! A backup is restored to a failing disk (GUARANTEES G7 and G22). In each run, a different
+//! A backup is restored to a failing disk (guarantees G7 and G22). In each run, a different
 //! operation fails, or the power fails after an operation. If the command has reported success, all
 //! data is there. Otherwise no manager starts with a part of the data, and the restore can be
 //! repeated.

@@ -91,7 +91,7 @@ fn swarm_services_get_their_secrets_from_keyhole() {
         swarm.wait_for_output("app", &["cat", "/run/secrets/db"], "three");
         a_removed_service_has_its_files_until_it_has_stopped(&swarm);
         ctrl_c_cancels_the_wait_for_containers(&swarm);
-        the_first_lines_of_the_manual_work_as_typed(&swarm);
+        the_swarm_guide_works_as_typed(&swarm);
         // The engine never had a secret.
         assert_eq!(swarm.docker.ok(["secret", "ls", "-q"]), "");
         swarm.docker.ok(["swarm", "leave", "--force"]);
@@ -168,8 +168,8 @@ services:
 secrets: {db_password: {external: true}}
 "#;
 
-fn the_first_lines_of_the_manual_work_as_typed(swarm: &Swarm) {
-    let typed = blocks(include_str!("../../docs/CONTAINERS.md")).swap_remove(0).text;
+fn the_swarm_guide_works_as_typed(swarm: &Swarm) {
+    let typed = blocks(include_str!("../../docs/apps/swarm.md")).swap_remove(0).text;
 
     let dir = swarm.machine.node.test_env().dir().join("typed");
     std::fs::create_dir(&dir).unwrap();
@@ -187,6 +187,7 @@ fn the_first_lines_of_the_manual_work_as_typed(swarm: &Swarm) {
         output.stdout
     };
     shell(&typed);
+    shell("keyhole docker compose up -d");
     let read = ["head", "-c", "32", "/run/secrets/db_password"];
     let value = shell("docker exec $(docker compose ps -q) head -c 32 /run/secrets/db_password");
     assert_eq!(value.len(), 32);

@@ -1,5 +1,5 @@
 //! When a node's manager is killed, silent or without a quorum, the node connects to another
-//! manager. Its tasks can read their files continuously (GUARANTEES G17 and G20).
+//! manager. Its tasks can read their files continuously (guarantees G17 and G20).
 
 use std::time::{Duration, Instant};
 

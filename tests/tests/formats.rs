@@ -109,7 +109,7 @@ fn a_format_1_node_identity_loads_and_a_newer_one_is_rejected() {
     assert!(refused.contains("format 2") && refused.contains("only format 1"), "{refused}");
 }
 
-/// GUARANTEES G8: one bit of a node's identity file is flipped. The node still reads the right
+/// Guarantee G8: one bit of a node's identity file is flipped. The node still reads the right
 /// identity, or refuses the file and names it.
 #[test]
 #[ignore = "needs root"]

@@ -1,6 +1,6 @@
 //! Several clients use several managers at the same time, while the test disturbs the managers. It
 //! kills, pauses, cuts off, slows down and restarts managers, and changes their clocks. The history
-//! of each secret, and of its grant to a service, has to be linearizable (GUARANTEES G17).
+//! of each secret, and of its grant to a service, has to be linearizable (guarantee G17).
 //!
 //! `KEYHOLE_SEED` repeats the random choices of a run. `KEYHOLE_SOAK` makes a run ten minutes long.
 

@@ -1,4 +1,4 @@
-//! Four processes read secrets at the same paths while the secrets rotate (GUARANTEES G1 and G4).
+//! Four processes read secrets at the same paths while the secrets rotate (guarantees G1 and G4).
 //! No process may see a value or a listing of another task, or a mix of two values. After a new
 //! value was delivered, no process may see the old one.
 //!

@@ -1,4 +1,4 @@
-//! Secret values exist only where they have to be (GUARANTEES G12 and G13). Random values, called
+//! Secret values exist only where they have to be (guarantees G12 and G13). Random values, called
 //! markers, pass through the whole system. Then the test searches every place where a Keyhole
 //! process could have left them.
 //!
@@ -6,7 +6,7 @@
 //! copy. In files and in logs at trace level, it also searches for hex, base 64, numbers and
 //! escapes. The worker of the node decrypts a value for each READ request of the kernel. The search
 //! begins after the last READ was answered. So it must find no value in plaintext, not even in the
-//! worker (GUARANTEES, "What a memory scan finds").
+//! worker (docs/reference/threat-model.md, "Secrets in memory").
 
 use std::io::{BufRead, BufReader, Write};
 use std::os::unix::fs::PermissionsExt;

@@ -1,5 +1,5 @@
 //! The cluster level, from the upgrade of a cluster of version 0.1 to the first use of something new
-//! (docs/OPERATION.md).
+//! (docs/operate/upgrade.md).
 
 use std::process::Command;
 use std::sync::Arc;

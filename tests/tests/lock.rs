@@ -1,4 +1,4 @@
-//! Autolock and the keys of the managers' stores (GUARANTEES G24). With autolock, a manager is
+//! Autolock and the keys of the managers' stores (guarantee G24). With autolock, a manager is
 //! locked after each start. Until somebody enters the unlock key, it only answers that it is
 //! locked.
 

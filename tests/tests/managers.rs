@@ -1,5 +1,5 @@
 //! Several managers: joining, one common history, and work that continues when one manager is gone
-//! (GUARANTEES G17 and G18).
+//! (guarantees G17 and G18).
 
 use std::fs;
 use std::sync::Arc;
@@ -442,7 +442,8 @@ fn a_manager_that_was_offline_catches_up() {
     assert_eq!(task.slurp(node.path("s1-0")).unwrap(), vec![7; 450 << 10]);
 }
 
-/// Half of the longest round trip that managers support between each other (docs/MANAGERS.md).
+/// Half of the longest round trip that managers support between each other
+/// (docs/reference/managers.md).
 const ONE_WAY_DELAY: Duration = Duration::from_millis(50);
 
 /// More than three times as long as a follower waits for a heartbeat before it starts an election.

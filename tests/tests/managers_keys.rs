@@ -1,4 +1,4 @@
-//! The value keys of several managers (GUARANTEES G19). After a manager has left, no value is
+//! The value keys of several managers (guarantee G19). After a manager has left, no value is
 //! encrypted with a key that it knew. Old keys also disappear from the other managers' memory.
 
 use std::fs;
@@ -70,7 +70,8 @@ fn a_manager_keeps_no_value_key_that_the_cluster_has_dropped() {
 }
 
 /// When there is a new value key, the leader encrypts all values again. If the leader is killed
-/// during this work, the next leader continues it (docs/ARCHITECTURE.md, "Keys follow membership").
+/// during this work, the next leader continues it (docs/ARCHITECTURE.md, "Key rotation after
+/// membership changes").
 #[test]
 #[ignore = "needs root"]
 fn a_new_leader_resumes_resealing() {

@@ -35,7 +35,7 @@ async fn create_service(operator: &Operator, service: usize) {
 }
 
 /// A rotation sends one grant and one value, however many secrets the node has
-/// (docs/ARCHITECTURE.md, "A change's way", step 5).
+/// (docs/ARCHITECTURE.md, "The path of a rotation", step 5).
 #[test]
 #[ignore = "needs root"]
 fn a_rotation_among_thousands_of_secrets_sends_under_two_kilobytes() {

@@ -1,4 +1,4 @@
-//! Random commands test the crates `keyhole-state` and `keyhole-view` together (GUARANTEES G1 to
+//! Random commands test the crates `keyhole-state` and `keyhole-view` together (guarantees G1 to
 //! G3). Commands change the state, the state gives assignments, and an assignment gives a view. The
 //! result has to match one simple definition: **a task sees exactly its grants**, and a process
 //! that belongs to no task sees nothing.

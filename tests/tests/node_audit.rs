@@ -1,4 +1,4 @@
-//! The nodes' audit log (GUARANTEES G11 and G21). Its lines form a hash chain, as on managers. The
+//! The nodes' audit log (guarantees G11 and G21). Its lines form a hash chain, as on managers. The
 //! node's manager periodically records the head of this chain in its own audit log. `audit verify`
 //! uses both to detect tampering.
 

@@ -1,4 +1,4 @@
-//! Applications can be restarted while no manager is reachable (GUARANTEES G9).
+//! Applications can be restarted while no manager is reachable (guarantee G9).
 
 use keyhole_tests::{Machine, NodeOptions, free_address, wait};
 use rustix::process::{Pid, Signal, kill_process};

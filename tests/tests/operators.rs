@@ -1,4 +1,4 @@
-//! Operators on other machines (GUARANTEES G23). Each operator has a certificate with a role and a
+//! Operators on other machines (guarantee G23). Each operator has a certificate with a role and a
 //! scope, and can use the port of every manager. The operator's settings are in a context of the
 //! CLI.
 

@@ -1,5 +1,5 @@
 //! After `kill -9`, everything that a manager has acknowledged is there, with the exact bytes,
-//! names and versions (GUARANTEES G7). Each change is synced to disk before it is acknowledged.
+//! names and versions (guarantee G7). Each change is synced to disk before it is acknowledged.
 //!
 //! The values are read back as a node reads them. A node inside the test process claims a task
 //! whose grants pin every version, and decrypts what the manager sends. `manager/tests/store` tests

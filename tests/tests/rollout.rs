@@ -1,4 +1,4 @@
-//! Random good and bad values for three replicas on two nodes, observed by a client (GUARANTEES
+//! Random good and bad values for three replicas on two nodes, observed by a client (guarantee
 //! G38). `tests/kubernetes/rollout.py` does the same with pods.
 
 use std::time::{Duration, Instant};

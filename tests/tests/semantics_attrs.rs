@@ -1,4 +1,4 @@
-//! Tests of docs/SEMANTICS.md, "Attributes".
+//! Tests of docs/reference/file-system.md, "Attributes".
 
 use keyhole_tests::{
     EACCES, EINVAL, ENODATA, ENOENT, EOPNOTSUPP, ERANGE, EROFS, FileStat, Machine, ProbeRequest,

@@ -1,4 +1,4 @@
-//! Tests of docs/SEMANTICS.md, "Opening" and "Execution".
+//! Tests of docs/reference/file-system.md, "Opening" and "Execution".
 
 use keyhole_tests::{
     EACCES, EBADF, EEXIST, ENOENT, ENOTDIR, EPERM, EROFS, ESTALE, Machine, Probe, ProbeRequest,

@@ -1,5 +1,5 @@
-//! Tests of docs/SEMANTICS.md, "Descriptors that travel", "Versions", "Revocation and end",
-//! "Watching" and "The node's own life".
+//! Tests of docs/reference/file-system.md, "Passing file descriptors", "Versions", "Revocation and
+//! task termination", "Watching with inotify" and "Node restarts, removal and startup".
 
 use keyhole_node_fs::kernel::mountinfo;
 use keyhole_tests::{

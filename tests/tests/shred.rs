@@ -1,5 +1,5 @@
 //! After `keyhole cluster shred`, no existing key opens data that was deleted before the command
-//! (GUARANTEES G24). This also holds for older copies of the managers' directories.
+//! (guarantee G24). This also holds for older copies of the managers' directories.
 
 use std::fs;
 use std::io::ErrorKind;

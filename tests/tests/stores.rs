@@ -1,4 +1,4 @@
-//! Secrets that follow an external store (GUARANTEES G34), here with a source of the test's own. The real stores are
+//! Secrets that follow an external store (guarantee G34), here with a source of the test's own. The real stores are
 //! in `store_products.rs`.
 
 use std::fs;

@@ -1,4 +1,4 @@
-//! Managers that unlock themselves (GUARANTEES G32), with the package's scripts, a TPM in software and a Tang server.
+//! Managers that unlock themselves (guarantee G32), with the package's scripts, a TPM in software and a Tang server.
 
 use std::fs;
 use std::net::{SocketAddr, TcpStream};
@@ -261,7 +261,8 @@ fn the_manuals_program_for_vault_unlocks_a_manager() {
     shell(&format!(
         "{variables}; until vault secrets enable transit; do sleep 0.2; done; vault write -f transit/keys/keyhole"
     ));
-    let blocks = keyhole_tests::transcript::blocks(include_str!("../../docs/UNLOCK.md"));
+    let blocks =
+        keyhole_tests::transcript::blocks(include_str!("../../docs/reference/auto-unlock.md"));
     let script = test_env.dir().join("vault");
     fs::write(
         &script,

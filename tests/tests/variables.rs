@@ -1,4 +1,4 @@
-//! Secrets as environment variables, with real containers and processes (GUARANTEES G39).
+//! Secrets as environment variables, with real containers and processes (guarantee G39).
 
 mod oracle;
 

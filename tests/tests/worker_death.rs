@@ -1,5 +1,5 @@
 //! The worker of a node is killed repeatedly while a hundred threads read, also while no manager
-//! runs. No reader may see an error (SEMANTICS S71, GUARANTEES G9).
+//! runs. No reader may see an error (file system clause S71, guarantee G9).
 //!
 //! The supervisor keeps the mount, the node's encrypted state, and the key of that state. A new
 //! worker takes over, and the kernel sends it the requests that the killed worker had not answered.
@@ -105,7 +105,7 @@ fn a_hundred_readers_notice_no_worker_crash() {
     assert!(report.longest_micros < 10_000_000, "a reader waited too long: {report:?}");
 }
 
-/// GUARANTEES G9 in the worst case. The node's certificate expired too long ago to be renewed. No
+/// Guarantee G9 in the worst case. The node's certificate expired too long ago to be renewed. No
 /// manager answers, and nothing can be written to the data directory.
 #[test]
 #[ignore = "needs root"]

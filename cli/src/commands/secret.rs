@@ -67,7 +67,7 @@ pub(crate) enum SecretCommand {
         keyhole secret import --from kubernetes namespace=shop\n  \
         keyhole secret import --from sops path=secrets.yaml\n\n\
         This copies many values once. To keep syncing from an external store, see \
-        docs/STORES.md. To store a file as one secret, use 'keyhole secret apply'.")]
+        docs/migrate/sync.md. To store a file as one secret, use 'keyhole secret apply'.")]
     Import(import::SecretImportArgs),
     /// Restore an earlier version, or promote or abort a canary
     #[command(after_help = "Examples:\n  \

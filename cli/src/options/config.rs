@@ -6,7 +6,7 @@
 //! `KEYHOLE_MANAGER_RUN_LISTEN`, and its key is `listen` in the table `[manager.run]`. An unknown
 //! key in the file is an error.
 //!
-//! docs/COMMANDS.md lists all options.
+//! docs/reference/commands.md lists all options.
 
 mod file;
 mod variables;

@@ -1,4 +1,4 @@
-//! Generates the commands of docs/COMMANDS.md from the command line, and checks the examples of the help.
+//! Generates the commands of docs/reference/commands.md from the command line, and checks the examples of the help.
 
 use clap::{Arg, Command, CommandFactory};
 
@@ -73,7 +73,7 @@ fn section(path: &str, command: &Command) -> String {
 
 #[test]
 fn the_reference_has_every_command() {
-    let path = concat!(env!("CARGO_MANIFEST_DIR"), "/../docs/COMMANDS.md");
+    let path = concat!(env!("CARGO_MANIFEST_DIR"), "/../docs/reference/commands.md");
     let page = std::fs::read_to_string(path).unwrap();
     let (prose, _) = page.split_once("<!-- commands: begin -->").unwrap();
     let all = commands(&Cli::command(), "keyhole");

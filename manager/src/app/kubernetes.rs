@@ -88,9 +88,9 @@ async fn try_join_or_create(
     match join::join_with(&join.address, token.trim(), root, address, &pod).await {
         Ok(joined) => Ok(Some(joined)),
         Err(error) => Err(format!(
-            "{error}; if most managers have lost their disks, see 'Most managers are lost' in \
-             docs/KUBERNETES.md; if all have, restore a backup, or delete the ConfigMap {name} to \
-             create an empty cluster"
+            "{error}; if most managers have lost their disks, see 'Recover a lost quorum' in \
+             docs/troubleshoot/kubernetes.md; if all have, restore a backup, or delete the \
+             ConfigMap {name} to create an empty cluster"
         )),
     }
 }

@@ -57,7 +57,7 @@ mod tests {
     use openraft::network::RPCOption;
     use std::time::Duration;
 
-    /// `docs/MANAGERS.md` promises these limits under "How far apart they may be".
+    /// `docs/reference/managers.md` promises these limits under "Latency and bandwidth".
     #[test]
     fn heartbeats_and_votes_tolerate_the_documented_latency() {
         let config = raft_config("c").unwrap();

@@ -1,5 +1,5 @@
 //! Tests of the roles and scopes of operators. No command may let an operator reach objects outside
-//! the operator's scope (GUARANTEES G23). This must also hold if other operators change the same
+//! the operator's scope (guarantee G23). This must also hold if other operators change the same
 //! objects.
 
 #![expect(clippy::unwrap_used, reason = "a step that fails here fails the test")]

@@ -1,4 +1,4 @@
-//! The keys of the managers' databases (GUARANTEES G24): autolock, renewal and shredding.
+//! The keys of the managers' databases (guarantee G24): autolock, renewal and shredding.
 
 #![expect(clippy::unwrap_used, reason = "a step that fails here fails the test")]
 
@@ -310,7 +310,7 @@ fn a_demoted_manager_rewrites_its_store_without_its_keys() {
     assert!(due(&cluster), "so has this member");
 }
 
-/// After a demotion, all managers get new store keys, not only the demoted manager (docs/KEYS.md).
+/// After a demotion, all managers get new store keys, not only the demoted manager (docs/reference/keys.md).
 #[test]
 fn a_demotion_gives_every_member_a_new_key_file_without_autolock() {
     let mut cluster = Cluster::new();

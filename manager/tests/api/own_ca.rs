@@ -1,4 +1,4 @@
-//! Tests of root CAs that an operator imports (docs/KEYS.md). A root CA may have any kind of key
+//! Tests of root CAs that an operator imports (docs/reference/keys.md). A root CA may have any kind of key
 //! that peers accept. If peers would refuse a root CA, the import is refused with the reason,
 //! before anything changes.
 
@@ -38,7 +38,7 @@ async fn import_ca(
     operator.rotate_ca(v1::RotateCaRequest { brought }).await.map(tonic::Response::into_inner)
 }
 
-/// Checks promise G26 in docs/GUARANTEES.md. Several root CAs are imported, and each replaces the
+/// Checks promise G26 in docs/reference/guarantees.md. Several root CAs are imported, and each replaces the
 /// one before it.
 #[tokio::test(flavor = "multi_thread")]
 async fn a_root_ca_of_each_key_type_is_imported_and_signs_for_new_nodes() {

@@ -164,7 +164,7 @@ enum CallerKind {
 }
 
 impl CallerKind {
-    /// Whether this caller may call this RPC, according to promise G23 in docs/GUARANTEES.md.
+    /// Whether this caller may call this RPC, according to promise G23 in docs/reference/guarantees.md.
     fn may(self, service: &str, method: &str) -> bool {
         match (service, self) {
             ("ca", _) if method != "renew" => true,

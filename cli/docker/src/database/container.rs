@@ -116,7 +116,7 @@ impl DatabaseContainer<'_> {
         }
         Err(Failure::new(format!(
             "cannot create the roles in service {} ({}). If the secret or the project had another name before, see \
-             'Another name' in docs/COMPOSE-DATABASE.md",
+             'Rename a secret or project' in docs/reference/rotator.md",
             self.database.service,
             error_line(&output)
         )))

@@ -1,6 +1,6 @@
 //! Help texts that say when to use which of several commands that sound alike.
 //!
-//! Each line is a whole sentence, because docs/COMMANDS.md joins the lines into a paragraph.
+//! Each line is a whole sentence, because docs/reference/commands.md joins the lines into a paragraph.
 
 const STATUS: &str = "\
     Use 'keyhole status' first, to see everything that needs attention.\n\

@@ -1,4 +1,4 @@
-//! Tests the rollout rules with simulated replicas and simulated time (GUARANTEES G38).
+//! Tests the rollout rules with simulated replicas and simulated time (guarantee G38).
 
 #![expect(clippy::unwrap_used, reason = "a step that fails here fails the test")]
 

@@ -48,8 +48,8 @@ impl Collector<'_> {
             let kind = if facts.has_quorum { ProblemKind::Cluster } else { ProblemKind::NoQuorum };
             let mut text = facts.health.clone();
             if !facts.has_quorum && self.facts.kubernetes.is_some() {
-                text += "; if volumes are permanently lost, see 'Most managers are lost' in \
-                     docs/KUBERNETES.md";
+                text += "; if volumes are permanently lost, see 'Recover a lost quorum' in \
+                     docs/troubleshoot/kubernetes.md";
             }
             self.add(Problem::new(kind, "", text, "keyhole manager ls"));
         }

@@ -1,6 +1,6 @@
 //! Checks that managers notice when their states differ, whatever people did to their disks
-//! ("Managers differ" in `docs/MANAGERS.md`). Two managers that have applied the same log index have
-//! the same state, or different digests.
+//! ("Managers differ" in `docs/reference/managers.md`). Two managers that have applied the same log
+//! index have the same state, or different digests.
 //!
 //! Invariant: the states themselves are compared, and not only their digests.
 
