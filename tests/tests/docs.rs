@@ -4,7 +4,7 @@
 //! this file on the machine of the last command.
 //!
 //! What a page takes for granted, such as a running cluster or a lost machine, is in its *scene*,
-//! `tests/manual/PAGE.txt`. So are checks that the reader need not see. There, a line `@ TEXT` says that
+//! `tests/manual/DIR/PAGE.txt`. So are checks that the reader need not see. There, a line `@ TEXT` says that
 //! the next commands run when the reader comes to this text, and a bare `@` stands for the end.
 
 use std::fs;
@@ -17,10 +17,15 @@ use regex::Regex;
 
 /// Blocks that this test does not type. CI runs the demo and the tests, `scripts/soak` builds the package,
 /// `packages.rs` types the lines that install it, and `docker.rs` those for a Swarm.
-const TESTED_ELSEWHERE: [&str; 4] =
-    ["cargo test ", "scripts/package ", "apt update && apt install ", "alias docker="];
-/// `scripts/test-kubernetes` types this page.
-const IN_KUBERNETES: &str = "docs/KUBERNETES.md";
+const TESTED_ELSEWHERE: [&str; 5] = [
+    "scripts/demo ",
+    "scripts/test ",
+    "scripts/package ",
+    "apt update && apt install ",
+    "alias docker=",
+];
+/// `scripts/test-kubernetes` types the pages with this name.
+const IN_KUBERNETES: &str = "/kubernetes.md";
 /// Read-only commands. A person would type them later than this test does, so they are retried for
 /// a while.
 const READ_ONLY_COMMANDS: &str = r"^(\w+=\S+ )?(journalctl|tail|\S+( \w+)? (ls|status|tail))\b";
@@ -41,8 +46,8 @@ enum Action {
 
 /// The commands of a scene, each with the line of the page before which it runs.
 fn scene(name: &str, page: &str) -> Vec<(usize, Action)> {
-    let name = Path::new(name).with_extension("txt");
-    let path = root().join("tests/manual").join(name.file_name().unwrap());
+    let name = Path::new(name.trim_start_matches("docs/")).with_extension("txt");
+    let path = root().join("tests/manual").join(name);
     let scene = format!("\n{}", fs::read_to_string(path).unwrap_or_default());
     let mut actions = Vec::new();
     let mut at = 0;
@@ -128,33 +133,62 @@ macro_rules! pages {
 
 pages! {
     readme: "README.md",
-    getting_started: "docs/GETTING-STARTED.md",
-    containers: "docs/CONTAINERS.md",
-    rotate: "docs/ROTATE.md",
-    rollouts: "docs/ROLLOUTS.md",
-    templates: "docs/TEMPLATES.md",
-    variables: "docs/VARIABLES.md",
-    rotator: "docs/ROTATOR.md",
-    stores: "docs/STORES.md",
-    install: "docs/INSTALL.md",
-    operation: "docs/OPERATION.md",
-    managers: "docs/MANAGERS.md",
-    operators: "docs/OPERATORS.md",
-    keys: "docs/KEYS.md",
-    unlock: "docs/UNLOCK.md",
-    backup: "docs/BACKUP.md",
-    audit: "docs/AUDIT.md",
-    break_in: "docs/BREAK-IN.md",
-    troubleshooting: "docs/TROUBLESHOOTING.md",
-    metrics: "docs/METRICS.md",
-    commands: "docs/COMMANDS.md",
+    start_first_secret: "docs/start/first-secret.md",
+    start_install: "docs/start/install.md",
+    apps_compose: "docs/apps/compose.md",
+    apps_docker: "docs/apps/docker.md",
+    apps_environment_variables: "docs/apps/environment-variables.md",
+    apps_podman: "docs/apps/podman.md",
+    apps_swarm: "docs/apps/swarm.md",
+    apps_systemd: "docs/apps/systemd.md",
+    apps_templates: "docs/apps/templates.md",
+    rotate_canary: "docs/rotate/canary.md",
+    rotate_certificates: "docs/rotate/certificates.md",
+    rotate_compose_database: "docs/rotate/compose-database.md",
+    rotate_database_passwords: "docs/rotate/database-passwords.md",
+    rotate_lets_encrypt: "docs/rotate/lets-encrypt.md",
+    rotate_old_versions: "docs/rotate/old-versions.md",
+    rotate_reload: "docs/rotate/reload.md",
+    rotate_rolling_restarts: "docs/rotate/rolling-restarts.md",
+    rotate_rotate_and_roll_back: "docs/rotate/rotate-and-roll-back.md",
+    migrate_import: "docs/migrate/import.md",
+    migrate_services_from_git: "docs/migrate/services-from-git.md",
+    migrate_sync: "docs/migrate/sync.md",
+    production_walkthrough: "docs/production/walkthrough.md",
+    operate_audit_log: "docs/operate/audit-log.md",
+    operate_keys: "docs/operate/keys.md",
+    operate_machines: "docs/operate/machines.md",
+    operate_status: "docs/operate/status.md",
+    operate_uninstall: "docs/operate/uninstall.md",
+    operate_upgrade: "docs/operate/upgrade.md",
+    operate_users: "docs/operate/users.md",
+    troubleshoot_break_in: "docs/troubleshoot/break-in.md",
+    troubleshoot_disaster_recovery: "docs/troubleshoot/disaster-recovery.md",
+    troubleshoot_lost_manager: "docs/troubleshoot/lost-manager.md",
+    troubleshoot_lost_node: "docs/troubleshoot/lost-node.md",
+    troubleshoot_lost_quorum: "docs/troubleshoot/lost-quorum.md",
+    troubleshoot_symptoms: "docs/troubleshoot/symptoms.md",
+    reference_audit_log: "docs/reference/audit-log.md",
+    reference_auto_unlock: "docs/reference/auto-unlock.md",
+    reference_backups: "docs/reference/backups.md",
+    reference_commands: "docs/reference/commands.md",
+    reference_containers: "docs/reference/containers.md",
+    reference_external_stores: "docs/reference/external-stores.md",
+    reference_installation: "docs/reference/installation.md",
+    reference_keys: "docs/reference/keys.md",
+    reference_rotation: "docs/reference/rotation.md",
+    reference_rotator: "docs/reference/rotator.md",
+    reference_settings: "docs/reference/settings.md",
 }
 
 /// The path and the text of each document.
 fn documents() -> Vec<(PathBuf, String)> {
-    let files = ["", "docs", "docs/adr"]
-        .into_iter()
-        .flat_map(|dir| fs::read_dir(root().join(dir)).unwrap());
+    let docs = root().join("docs");
+    let chapters = fs::read_dir(&docs)
+        .unwrap()
+        .map(|entry| entry.unwrap().path())
+        .filter(|path| path.is_dir());
+    let files = chapters.chain([root(), docs]).flat_map(|dir| fs::read_dir(dir).unwrap());
     let pages = files
         .map(|file| file.unwrap().path())
         .filter(|path| path.extension() == Some("md".as_ref()));
@@ -170,7 +204,7 @@ fn no_block_is_untested_or_deletes_a_cluster() {
             let is_picture = name == "docs/ARCHITECTURE.md" && block.language.is_empty();
             assert!(
                 TYPED.contains(&name)
-                    || name == IN_KUBERNETES
+                    || name.ends_with(IN_KUBERNETES)
                     || is_picture
                     || runs_elsewhere(&block),
                 "{name}:{}: nobody types it",
@@ -200,14 +234,9 @@ fn anchors(page: &str) -> Vec<String> {
 
 #[test]
 fn every_link_resolves() {
-    // Error messages of released programs link to these targets.
-    let released = "](KEYS.md#when-a-root-ca-expires) ](KEYS.md#where-a-key-file-can-be) \
-                    ](MANAGERS.md#old-disks) ](MANAGERS.md#managers-differ)";
     let link = Regex::new(r"\]\(([^):#]*)#?([^):]*)\)").unwrap();
     let mut broken = Vec::new();
-    for (path, page) in
-        documents().into_iter().chain([(root().join("docs/errors"), released.into())])
-    {
+    for (path, page) in documents() {
         for (whole, [file, anchor]) in link.captures_iter(&page).map(|found| found.extract()) {
             let target = if file.is_empty() { path.clone() } else { path.with_file_name(file) };
             let has_anchor =
@@ -221,9 +250,49 @@ fn every_link_resolves() {
 }
 
 #[test]
+fn every_page_is_in_the_index() {
+    let index = fs::read_to_string(root().join("docs/README.md")).unwrap();
+    for (path, _) in documents() {
+        let Ok(name) = path.strip_prefix(root().join("docs")) else { continue };
+        if !name.starts_with("adr") && name != Path::new("README.md") {
+            assert!(index.contains(&format!("]({})", name.display())), "{}", name.display());
+        }
+    }
+}
+
+/// Messages, alerts and the chart name a page, and often one of its headings in quotes.
+#[test]
+fn every_reference_in_the_code_resolves() {
+    let reference = Regex::new(r#"(?:['"]([A-Z][^'"\n]+)['"] in )?(docs/[\w/-]+\.md)"#).unwrap();
+    let continuation = Regex::new(r"\\\n\s*").unwrap();
+    let sources =
+        ["cli", "domain", "manager", "node-fs", "packaging", "rotator", "scripts", "wire"];
+    let mut paths = Vec::from(sources.map(|dir| root().join(dir)));
+    let mut broken = Vec::new();
+    while let Some(path) = paths.pop() {
+        if path.is_dir() {
+            paths.extend(fs::read_dir(path).unwrap().map(|entry| entry.unwrap().path()));
+            continue;
+        }
+        let Ok(text) = fs::read_to_string(&path) else { continue };
+        if !text.contains("docs/") {
+            continue;
+        }
+        for found in reference.captures_iter(&continuation.replace_all(&text, "")) {
+            let heading = format!("# {}", found.get(1).map_or("", |heading| heading.as_str()));
+            if !fs::read_to_string(root().join(&found[2])).is_ok_and(|page| page.contains(&heading))
+            {
+                broken.push(format!("{}: {}", path.display(), &found[0]));
+            }
+        }
+    }
+    assert!(broken.is_empty(), "{broken:#?}");
+}
+
+#[test]
 fn every_audit_action_is_documented() {
-    let page = fs::read_to_string(root().join("docs/AUDIT-FORMAT.md")).unwrap();
-    let (changes, _) = page.split_once("## Other lines").unwrap();
+    let page = fs::read_to_string(root().join("docs/reference/audit-log.md")).unwrap();
+    let (changes, _) = page.split_once("## Other events").unwrap();
     let code =
         fs::read_to_string(root().join("manager/evidence/src/audit/record/objects.rs")).unwrap();
     let action = Regex::new(r#"=> "([a-z]+\.[a-z.-]+)""#).unwrap();
