@@ -54,8 +54,13 @@ async fn add_remedy(failure: Failure, manager: &mut ManagerClient, secret: &str)
         return failure;
     };
     let Ok(list) = manager.api.list_services(v1::ListRequest {}).await else { return failure };
-    let v1::SecretInfo { name, templates, .. } = found.into_inner();
+    let v1::SecretInfo { name, mut templates, .. } = found.into_inner();
     let services = list.into_inner().services;
+    // A field is rendered like a template, but is removed with its last grant.
+    let specs = services.iter().flat_map(|service| service.spec.iter().chain(&service.previous));
+    for grant in specs.flat_map(|spec| &spec.grants).filter(|grant| grant.field.is_some()) {
+        templates.retain(|template| *template != grant.secret_name);
+    }
     let mut lines: Vec<_> =
         services.iter().filter_map(|service| release_command(service, &name)).collect();
     lines.sort();
