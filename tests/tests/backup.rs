@@ -429,7 +429,7 @@ fn a_backup_can_be_checked_while_its_cluster_runs() {
     cluster.ok_with(["secret", "create", "new", "-"], MARKER);
     cluster.ok_with(["secret", "rotate", "pw", "-"], b"second");
     cluster.ok(["secret", "rollback", "pw"]);
-    let newer = "new: not in the backup\npw: version 2, but the backup has version 1\n";
+    let newer = "new: not in the backup\npw: version 2, but the newest in the backup is 1\n";
     assert_eq!(cluster.ok(&check), format!("{found}{newer}"));
     assert_eq!(files(), before, "nothing is written");
     let wrong = cluster.refused_with(from.iter().chain(&["--passphrase-file", "-"]), b"wrong");

@@ -449,9 +449,10 @@ fn describe_change(backup: &app::RestoreSummary, secret: &v1::SecretInfo) -> Opt
     let newest = secret.versions.iter().map(|version| version.version).max()?;
     match secret.id.parse().ok().and_then(|id| backup.secrets.get(&id)) {
         None => Some(format!("{}: not in the backup", secret.name)),
-        Some(last) if last.get() < newest => {
-            Some(format!("{}: version {newest}, but the backup has version {last}", secret.name))
-        }
+        Some(last) if last.get() < newest => Some(format!(
+            "{}: version {newest}, but the newest in the backup is {last}",
+            secret.name
+        )),
         Some(_) => None,
     }
 }

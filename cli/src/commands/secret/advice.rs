@@ -64,11 +64,14 @@ pub(super) fn lines(secret: &v1::SecretDelivery) -> Vec<String> {
         return lines;
     }
 
-    if task.on_rotate.is_empty() {
-        lines.push(match reads.unit.as_str() {
-            "" => "  always:  let Keyhole notify it; see --on-rotate in 'keyhole service update --help'".to_owned(),
-            _ => format!("  always:  keyhole service update --on-rotate reload {service}"),
-        });
+    if task.on_rotate.is_empty() && reads.unit.is_empty() {
+        lines.push(
+            "  always:  let Keyhole notify it; see --on-rotate in 'keyhole service update --help'"
+                .to_owned(),
+        );
+    } else if task.on_rotate.is_empty() {
+        lines.push(format!("  always:  keyhole service update --on-rotate reload {service}"));
+        lines.push("If the unit has no ExecReload=, use --on-rotate restart instead.".to_owned());
     }
     let is_resolved_by = |pattern: ReadPattern| {
         outdated(task).all(|holder| !pattern.counts(hold_kind_from_proto(holder)))
@@ -149,7 +152,8 @@ mod tests {
         let unit = v1::SecretReads { unit: r"a\x2db.service".into(), ..Default::default() };
         let expected = r"To update web on box (a\x2db.service):
   now:     systemctl reload-or-restart 'a\x2db.service'
-  always:  keyhole service update --on-rotate reload web";
+  always:  keyhole service update --on-rotate reload web
+If the unit has no ExecReload=, use --on-rotate restart instead.";
         assert_eq!(advice(unit.clone()), expected);
         let repeated = advice(v1::SecretReads { opens_repeatedly: true, ..unit });
         assert!(repeated.starts_with(expected), "{repeated}");
