@@ -90,5 +90,6 @@ fn release_command(service: &v1::ServiceInfo, secret: &str) -> Option<String> {
     let is_kept = service.previous.iter().flat_map(|spec| &spec.grants).any(|grant| {
         (grant.secret_name == secret && grant.pinned != 0) || grant.field_source == secret
     });
-    is_kept.then(|| format!("keyhole service update --force {name}"))
+    // Any update discards the previous spec, and a label changes nothing for the tasks.
+    is_kept.then(|| format!("keyhole service update --label-add updated=true {name}"))
 }
