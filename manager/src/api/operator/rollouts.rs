@@ -147,7 +147,8 @@ fn info_with_replicas(
         let Some(node) = state.nodes().get(&status.id.node) else { continue };
         info.replicas.push(v1::ReplicaInfo {
             task: status.id.task.to_string(),
-            name: status.id.name,
+            // A plain process has a name that fits into a sentence, such as "sh, pid 7,".
+            name: status.id.name.trim_end_matches(',').to_owned(),
             node: node.id.to_string(),
             hostname: node.hostname.clone(),
             state: replica_state_out(status.state).into(),
