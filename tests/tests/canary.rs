@@ -213,7 +213,7 @@ fn no_other_task_sees_the_version_if_the_command_the_leader_or_the_node_is_kille
             file.to_str().unwrap(),
         ];
         let mut command = Daemon::start(cluster.test_env(), "rotate", cluster.command(words));
-        command.wait_for_word("trial");
+        command.wait_for_word("canary");
         command
     };
     // The first stops being the canary before the time is over, the second during its check.

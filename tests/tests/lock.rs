@@ -105,7 +105,7 @@ fn a_manager_starts_locked_and_requires_the_unlock_key() {
     let asked = Instant::now();
     let refused = locked.refused_with(["cluster", "unlock"], other.as_bytes());
     assert!(
-        refused.contains("invalid key provided") && refused.contains("was replaced"),
+        refused.contains("invalid key provided") && refused.contains("was rotated"),
         "{refused}"
     );
     assert!(asked.elapsed() > Duration::from_millis(900), "the next attempt has to wait");

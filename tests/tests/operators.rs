@@ -244,7 +244,7 @@ fn a_context_fails_over_from_a_dead_or_hung_manager() {
     managers[1].stop(Signal::KILL);
     managers[2].stop(Signal::KILL);
     let none = ann.keyhole(&["secret", "ls"], b"");
-    assert!(none.stderr.contains("no manager of context shop serves"), "{}", none.stderr);
+    assert!(none.stderr.contains("no manager of context shop is available"), "{}", none.stderr);
     for manager in &managers {
         let address = format!("{}: connection refused", manager.address());
         assert!(none.stderr.contains(&address), "{}", none.stderr);
@@ -364,7 +364,7 @@ fn a_context_fails_over_from_a_partitioned_or_demoted_manager() {
     // Two voters are left. If they cannot reach each other, neither can serve, and each says why.
     network.isolate(1);
     let none = ann.keyhole(&["secret", "ls"], b"");
-    assert!(none.stderr.contains("no manager of context shop serves"), "{}", none.stderr);
+    assert!(none.stderr.contains("no manager of context shop is available"), "{}", none.stderr);
     for (at, manager) in managers.iter().enumerate() {
         let asked = none.stderr.contains(&manager.address().to_string());
         assert_eq!(asked, at > 0, "the demoted one is known to be none: {}", none.stderr);

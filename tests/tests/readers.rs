@@ -180,7 +180,7 @@ fn the_advice_for_repeated_opens_keeps_owner_and_mode() {
         });
         machine.rotate("pw", format!("{began:?}"));
         let said = machine.cluster.keyhole(["secret", "status", "pw"]).stderr;
-        said.split_once("at each use: keyhole ")
+        said.split_once("go unreported: keyhole ")
             .map(|(_, command)| command.trim().to_owned())
             .ok_or(said)
     });
@@ -197,8 +197,7 @@ fn a_success_states_its_evidence_and_mentions_idle_services() {
     machine.service("nightly", &["source=pw,version=1"]);
     let rotate = ["secret", "rotate", "--wait=read", "pw", "-"];
     let output = machine.cluster.keyhole_with(rotate, b"two");
-    let expected =
-        "pw: no task has read version 2\npw: nightly pins version 1, so its tasks still get that\n";
+    let expected = "pw: no task has read version 2\npw: nightly pins version 1, so its tasks still get that version\n";
     assert_eq!((output.code, output.stderr.as_str()), (0, expected));
     let scope = ["--role", "auditor", "--services", "jobs"];
     let auditor = RemoteOperator::new(&machine.cluster, "watch", &scope, None);

@@ -125,8 +125,9 @@ fn any_manager_reports_unreachable_peers() {
         let output = one.keyhole(["status", "--format", "json"]);
         let status: Value = serde_json::from_str(&output.stdout).map_err(|_| output.stderr)?;
         // `Since` is also set during the election. So wait until the health shows that there is a leader.
-        let is_elected =
-            status["Health"].as_str().is_some_and(|health| health.starts_with("voting"));
+        let is_elected = status["Health"]
+            .as_str()
+            .is_some_and(|health| health.starts_with("unreachable voting"));
         let away = status["Away"].get(0).filter(|away| is_elected && away["Since"] != "");
         away.cloned().ok_or_else(|| status.to_string())
     });
