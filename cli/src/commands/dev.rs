@@ -23,6 +23,7 @@ use clap::Args;
 use keyhole_client::manager::ManagerClient;
 use keyhole_client::options::global::GlobalOptions;
 use keyhole_client::options::host::ManagerAddress;
+use keyhole_domain::SecretName;
 use keyhole_node_fs::kernel::mountinfo;
 use keyhole_node_fs::serve::requirements;
 use keyhole_proto::v1;
@@ -182,6 +183,16 @@ impl DevArgs {
         let create = ["service", "create", SERVICE, "--constraint", &constraint];
         let mut create = create.map(str::to_owned).to_vec();
         for (name, file) in &self.secret {
+            // The advice of `secret create` would lead to a real cluster.
+            if file.as_os_str() != "-"
+                && let Err(error) = std::fs::metadata(file)
+            {
+                let name: SecretName = name.parse().map_err(Failure::new)?;
+                return Err(Failure::new(format!(
+                    "secret {name}: cannot open the file with its value: {error}; write --secret \
+                     {name}=FILE, or {name}=- for standard input"
+                )));
+            }
             let args =
                 ["secret", "create", name].map(OsString::from).into_iter().chain([file.into()]);
             run_keyhole(env, args, Stdio::inherit()).await?;
