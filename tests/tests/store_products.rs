@@ -108,7 +108,7 @@ fn vault_remains_the_source_of_truth_through_deletions_and_sealing() {
     );
     shop.wait_for_value("shop.db.password", "again");
     shell(&shop, "vault kv delete secret/shop/db; vault kv put secret/shop/private a=1");
-    shop.wait_for_problem("its policy does not allow secret/data/shop/private; item db is gone");
+    shop.wait_for_problem("its policy does not allow secret/data/shop/private; item db is missing");
     let login = shell(&shop, "cat login");
     shop.write("login", "hvs.expired\n");
     shop.wait_for_problem("it has expired");
