@@ -249,6 +249,21 @@ fn an_offline_node_reconnects_with_a_certificate_of_the_former_ca() {
     assert_eq!(here.text(off.path("pw")).as_deref(), Ok("v"));
 }
 
+/// G26: a new manager does not issue its first certificate itself. It must still send the cross
+/// certificates, or replacing all managers would lock out the nodes that have not renewed yet.
+#[test]
+#[ignore = "needs root"]
+fn a_node_of_the_former_ca_trusts_a_manager_that_joined_after_the_rotation() {
+    let first = Cluster::start();
+    let node = block_on(FakeNode::join(first.address(), &first.node_token(), "slow")).unwrap();
+    first.ok(["cluster", "ca", "--rotate"]);
+
+    let second = first.join();
+
+    let tls = LiveTls::new(None, node.roots()).unwrap();
+    block_on(connect(&second.address().to_string(), &tls)).expect("the chain leads to the old CA");
+}
+
 /// G16: if the clock is wrong for a moment, the cluster neither stops trusting the previous root CA
 /// nor replaces the current one. Otherwise, machines that were offline could not come back.
 #[test]

@@ -392,11 +392,16 @@ fn issue_certificate<A: Action>(
                     error => internal("cannot issue a certificate", error),
                 },
             )?;
+        let mut chain = vec![leaf];
+        if holder.role == Role::Manager {
+            // Nodes and operators that have not renewed yet trust only a previous root CA.
+            chain.extend(cluster.cross_certificates(clock::now()));
+        }
         let members = state.members().values();
         Ok(v1::Certificate {
             id: holder.id.to_string(),
             cluster: cluster.id.to_string(),
-            chain: vec![leaf.into()],
+            chain: chain.into_iter().map(Into::into).collect(),
             roots: vec![cluster.ca_certificate.clone().into()],
             managers: members.map(|member| member.address.clone()).collect(),
             member: 0,
