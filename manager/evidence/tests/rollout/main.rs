@@ -5,7 +5,7 @@
 mod world;
 
 use keyhole_domain::Version;
-use keyhole_evidence::rollout::{ExitStatus, Phase};
+use keyhole_evidence::rollout::{ExitStatus, Phase, ReplicaState};
 use keyhole_state::Platform;
 use keyhole_state::problems::ProblemKind;
 use proptest::prelude::*;
@@ -49,7 +49,7 @@ proptest! {
                 Step::Rotate(value) => world.rotate(value),
                 Step::RollBack => world.roll_back(Version::FIRST),
                 Step::Retry => world.roll_back(world.current()),
-Step::Update => world.update(|spec| spec.grants[0].uid += 1),
+                Step::Update => world.update(|spec| spec.grants[0].uid += 1),
                 Step::Disconnect(number) => world.apps[number].is_offline = true,
                 Step::Reconnect => world.apps.iter_mut().for_each(|app| app.is_offline = false),
             }
@@ -274,4 +274,30 @@ fn restarted_replicas_are_monitored_again_when_their_history_is_lost() {
     assert!(matches!(world.phase(), Some(Phase::Waiting(_))));
     world.wait(6);
     assert_eq!(world.phase(), Some(Phase::Healthy));
+}
+
+#[test]
+fn a_replica_is_shown_as_done_only_after_its_monitor_period() {
+    use ReplicaState::{Done, Monitored, Queued, Restarting, Starting};
+
+    let mut world = World::new(Platform::Unit, "restart");
+    world.rotate(Value::Good);
+    let mut last_to_restart = Vec::new();
+    for _ in 0..110 {
+        world.wait(1);
+        last_to_restart.push(world.replica_states()[0]);
+    }
+    last_to_restart.dedup();
+    assert_eq!(last_to_restart, [Queued, Restarting, Starting, Monitored, Done]);
+}
+
+#[test]
+fn a_crashed_replica_stays_listed_as_failed() {
+    use ReplicaState::{Failed, Queued};
+
+    let mut world = World::new(Platform::Unit, "restart");
+    world.has_restart_policy = false;
+    world.rotate(Value::ExitsAfter(0));
+    world.wait(60);
+    assert_eq!(world.replica_states(), [Queued, Queued, Failed]);
 }

@@ -4,7 +4,8 @@ use keyhole_domain::{
     FileMode, Labels, NodeId, OnRotate, SecretId, ServiceId, TaskId, Timestamp, ValueKey, Version,
 };
 use keyhole_evidence::rollout::{
-    Exit, ExitStatus, Health, Observation, Phase, Receipt, Replica, Report,
+    Exit, ExitStatus, Health, Observation, Phase, Receipt, Replica, ReplicaState, Report,
+    replica_statuses,
 };
 use keyhole_state::problems::{Problem, ProblemKind};
 use keyhole_state::*;
@@ -298,6 +299,15 @@ impl World {
 
     pub(crate) fn phase(&self) -> Option<Phase> {
         self.report(|report| report.assessment.phase)
+    }
+
+    /// The state of each app, as the web UI shows it during a rollout.
+    pub(crate) fn replica_states(&self) -> Vec<ReplicaState> {
+        let rollout = &self.state.rollouts()[&service()];
+        let service = &self.state.services()[&service()];
+        let mut statuses = replica_statuses(&self.state, service, rollout, &self.observe());
+        statuses.sort_by_key(|status| status.id.node);
+        statuses.into_iter().map(|status| status.state).collect()
     }
 
     pub(crate) fn problems(&self) -> Vec<Problem> {
