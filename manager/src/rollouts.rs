@@ -150,7 +150,9 @@ fn health_request(
     purpose: Purpose,
 ) -> Option<v1::HealthQuestion> {
     let service = state.services().get(&rollout.service)?;
-    let patterns = state.read_patterns(service.id);
+    // A list of services asks about many idle ones, each of which may have a thousand grants.
+    let patterns =
+        if rollout.secrets.is_empty() { BTreeMap::new() } else { state.read_patterns(service.id) };
     let secrets = rollout
         .secrets
         .iter()

@@ -191,15 +191,16 @@ async fn service_table(
         let health = report.map_or_else(|| badge(Tone::Plain, "not checked"), service_health);
         let (tone, state) =
             state_cell(&health, &concerning(&problems, ObjectKind::Service, &service.name));
-        let mut spec = service.spec.clone().unwrap_or_default();
-        spec.labels.remove(OnRotate::LABEL);
+        let mut own_labels =
+            service.spec.as_ref().map(|spec| spec.labels.clone()).unwrap_or_default();
+        own_labels.remove(OnRotate::LABEL);
         let cells = [
             keyed(&service.id, link(ObjectKind::Service, &service.name)),
             state,
             text(service.running),
             links(ObjectKind::Secret, &Vec::from_iter(secret_names(service))),
             ago(service.updated_at, ctx.now),
-            labels(ObjectKind::Service, &spec.labels),
+            labels(ObjectKind::Service, &own_labels),
         ];
         rows.push((tone, cells));
     }
