@@ -1,6 +1,7 @@
 """The scenes for running Keyhole: the optional parts of the chart, a lost quorum, and what `status` sees."""
 
 import json
+import ssl
 
 import manual
 from cluster import SECRET, Cluster, no_read_fails, until
@@ -82,10 +83,11 @@ def stale_restore(cluster: Cluster) -> None:
     cluster.rotate("in the backup")
     cluster.run("keyhole operator renew && cp -a .keyhole contexts-before")
     cluster.run("keyhole cluster backup --overwrite --passphrase-file passphrase keyhole.age")
+    # After the many root CAs of earlier scenes, another one is refused until the node has renewed.
+    until("a new root CA", lambda: cluster.run("keyhole cluster ca --rotate"), 120)
+    root = ssl.PEM_cert_to_DER_cert(cluster.run("keyhole cluster ca"))
     identity = cluster.folder / "lib/keyhole/node/identity"
-    before = identity.read_bytes()
-    cluster.run("keyhole cluster ca --rotate")
-    until("the node's new certificate", lambda: identity.read_bytes() != before)
+    until("the node's new certificate", lambda: root in identity.read_bytes(), 120)
     cluster.rotate("lost")
     manual.type_sections(cluster, Section.RESTORE)
     cluster.run("rm -r .keyhole && mv contexts-before .keyhole")
