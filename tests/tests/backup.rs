@@ -199,7 +199,7 @@ fn nodes_reconnect_automatically_to_a_restored_cluster() {
         let data = first.data().to_owned();
         let args = ["--data-dir", text(&data), "--passphrase-file", text(&phrase)];
         let said = first.ok(["cluster", "restore", "--from", text(&file)].iter().chain(&args));
-        assert!(said.contains(", 2 secrets, 1 services, 2 nodes"), "{said}");
+        assert!(said.contains(", 2 secrets, 1 service, 2 nodes"), "{said}");
         first.resume();
         wait_for_nodes(first, 1);
         first.ok_with(["secret", "rotate", "--wait", "pw", "-"], b"third");
@@ -420,7 +420,7 @@ fn a_backup_can_be_checked_while_its_cluster_runs() {
     let id = cluster.ok(["cluster", "status", "-f", "{{.ID}}"]);
     let at = cluster.ok(["cluster", "status", "-f", "{{.LastBackupAt}}"]);
     let found = format!(
-        "can be restored: cluster {} as of {}, 2 secrets, 1 services, 0 nodes\n",
+        "can be restored: cluster {} as of {}, 2 secrets, 1 service, 0 nodes\n",
         id.trim(),
         at.trim()
     );

@@ -41,7 +41,7 @@ fn restore(test_env: &TestEnv, backup: &Path, option: &str, key: &Path) -> Comma
 #[track_caller]
 fn assert_restores(test_env: &TestEnv, backup: &Path, option: &str, key: &Path) {
     let output = restore(test_env, backup, option, key);
-    assert!(output.stdout.contains(", 1 secrets, "), "{}{}", output.stdout, output.stderr);
+    assert!(output.stdout.contains(", 1 secret, "), "{}{}", output.stdout, output.stderr);
 }
 
 /// An editor may add a byte-order mark, Windows line ends or empty lines to the passphrase file.
@@ -121,7 +121,7 @@ fn a_slow_machine_restores_what_a_fast_one_backed_up() {
     command.arg("--passphrase-file").arg(write_file(&test_env, "typed", PHRASE));
     command.arg("--data-dir").arg(test_env.dir().join("m"));
     let output = run(command, b"");
-    assert!(output.stdout.contains(", 1 secrets, "), "{}{}", output.stdout, output.stderr);
+    assert!(output.stdout.contains(", 1 secret, "), "{}{}", output.stdout, output.stderr);
 }
 
 /// One value from the status of a process, in bytes.

@@ -14,6 +14,7 @@ use keyhole_terminal::console::{Console, OutputFormat};
 use keyhole_terminal::failure::Failure;
 use keyhole_terminal::render::datum::Datum;
 use keyhole_terminal::render::inspect::InspectFormat;
+use keyhole_terminal::render::pluralize;
 use keyhole_terminal::render::timestamp::TemplateTime;
 use keyhole_terminal::text::printable;
 use tonic::Code;
@@ -317,10 +318,6 @@ impl OfflineMachine {
 
 fn ago(at: u64, now: u64) -> String {
     format!("{} ago", short_duration(now.saturating_sub(at)))
-}
-
-fn pluralize(number: usize, noun: &str) -> String {
-    format!("{number} {noun}{}", if number == 1 { "" } else { "s" })
 }
 
 /// The first texts, and how many more there are.

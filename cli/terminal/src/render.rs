@@ -9,3 +9,8 @@ pub mod listing;
 mod table;
 pub mod template;
 pub mod timestamp;
+
+/// A count with a regular noun, such as "1 node" or "2 nodes".
+pub fn pluralize(count: usize, noun: &str) -> String {
+    format!("{count} {noun}{}", if count == 1 { "" } else { "s" })
+}

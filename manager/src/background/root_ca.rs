@@ -127,8 +127,8 @@ pub(crate) async fn ca_rotation_blocker<A: Action>(
         return None;
     }
     Some(format!(
-        "rotating the root CA again would lock out {count} connected nodes that have no \
-         certificate from the newest root CA yet; try again in a minute"
+        "rotating the root CA again would lock out connected nodes that have no certificate from \
+         the newest root CA yet ({count} remaining); try again in a minute"
     ))
 }
 

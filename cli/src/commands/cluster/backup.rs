@@ -24,6 +24,7 @@ use keyhole_secmem::SecretBytes;
 use keyhole_terminal::console::Console;
 use keyhole_terminal::failure::Failure;
 use keyhole_terminal::prompt::{EndKey, read_hidden};
+use keyhole_terminal::render::pluralize;
 use keyhole_terminal::text::{natural, time};
 use keyhole_terminal::value::protect_process;
 use keyhole_wire::unlock_key::unlock_key_text;
@@ -371,10 +372,10 @@ fn print_restored(
         has_lost_autolock,
     } = restored;
     console.line(&format!(
-            "restored cluster {cluster} as of {}: incarnation {incarnation}, {} secrets, {services} services, {nodes} nodes",
-            time::rfc3339(taken_at.0),
-            secrets.len()
-        ))?;
+        "restored cluster {cluster} as of {}: incarnation {incarnation}, {}",
+        time::rfc3339(taken_at.0),
+        object_counts(secrets.len(), services, nodes)
+    ))?;
     let mut start = format!("keyhole manager run --data-dir {}", data_dir.display());
     if let (Some(key), Some(program)) = (&keys.autolock, &keys.config.unlock_with) {
         let text = unlock_key_text(key.key()).map_err(Failure::new)?;
@@ -409,12 +410,10 @@ async fn check(
     let backup =
         app::check_backup(from, unlock).map_err(|error| Failure::new(error.to_string()))?;
     console.line(&format!(
-        "can be restored: cluster {} as of {}, {} secrets, {} services, {} nodes",
+        "can be restored: cluster {} as of {}, {}",
         backup.cluster,
         time::rfc3339(backup.taken_at.0),
-        backup.secrets.len(),
-        backup.services,
-        backup.nodes
+        object_counts(backup.secrets.len(), backup.services, backup.nodes)
     ))?;
     match changes_since(&backup, global).await {
         Ok(newer) if newer.is_empty() => {
@@ -427,6 +426,11 @@ async fn check(
             Ok(())
         }
     }
+}
+
+fn object_counts(secrets: usize, services: usize, nodes: usize) -> String {
+    [pluralize(secrets, "secret"), pluralize(services, "service"), pluralize(nodes, "node")]
+        .join(", ")
 }
 
 /// One line for each secret of the running cluster that is missing in the backup, or that has a newer

@@ -10,6 +10,7 @@ use keyhole_domain::rollback_command;
 use keyhole_proto::v1::{self, rollout_info::Phase};
 use keyhole_terminal::console::Console;
 use keyhole_terminal::failure::Failure;
+use keyhole_terminal::render::pluralize;
 use keyhole_terminal::text::time;
 use tokio::time::{Instant, sleep};
 use tonic::Code;
@@ -427,8 +428,4 @@ async fn wait_for_delivery(
         }
         sleep(POLL_INTERVAL).await;
     }
-}
-
-fn pluralize(number: usize, noun: &str) -> String {
-    format!("{number} {noun}{}", if number == 1 { "" } else { "s" })
 }

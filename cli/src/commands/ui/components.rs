@@ -150,10 +150,6 @@ pub(super) fn command(text: &str) -> Markup {
     html! { span.command { code { (text) } button type="button" data-copy=(text) aria-label={ "Copy " (text) } { "Copy" } } }
 }
 
-pub(super) fn pluralize(count: usize, noun: &str) -> String {
-    format!("{count} {noun}{}", if count == 1 { "" } else { "s" })
-}
-
 /// The header of an object's page. It links to the history with the query `filter=key`.
 pub(super) fn heading(filter: &str, key: &str, name: &str, facts: &Markup) -> Markup {
     html! {

@@ -3,10 +3,11 @@
 use keyhole_manager::problems::{ProblemKind, Severity};
 use keyhole_proto::v1;
 use keyhole_terminal::failure::Failure;
+use keyhole_terminal::render::pluralize;
 use keyhole_terminal::text::natural;
 use maud::{Markup, html};
 
-use super::components::{Page, Tone, badge, keyed, last_seen, pluralize, table, text};
+use super::components::{Page, Tone, badge, keyed, last_seen, table, text};
 use super::context::PageContext;
 use super::lists::node_table;
 use super::problems::{has_kind, problem_list};

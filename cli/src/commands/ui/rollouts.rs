@@ -2,10 +2,11 @@
 
 use keyhole_proto::v1::replica_info::State;
 use keyhole_proto::v1::{self, rollout_info::Phase};
+use keyhole_terminal::render::pluralize;
 use keyhole_terminal::text::natural;
 use maud::{Markup, Render, html};
 
-use super::components::{Badge, Tone, badge, keyed, link, node_link, pluralize, table, text};
+use super::components::{Badge, Tone, badge, keyed, link, node_link, table, text};
 use super::route::ObjectKind;
 
 fn describe(state: State) -> (Tone, &'static str) {
