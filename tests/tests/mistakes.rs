@@ -17,9 +17,11 @@ const TRANSCRIPT: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/mistakes.txt");
 const VALUES: [&str; 3] = ["hunter2", "hunter3", "newpassword"];
 
 /// Patterns for what differs from run to run, and their replacements.
-const VARIABLE_PARTS: [(&str, &str); 5] = [
+const VARIABLE_PARTS: [(&str, &str); 6] = [
     (r"\bKH-\d-[0-9a-z-]+", "<token>"),
     (r"\b[0-9a-z]{25}\b", "<id>"),
+    // A random id can start with a wrong name, such as the `1` in `secret rollback db 1`.
+    (r"(not found): it is only the beginning of an id; give the name, or [a-z0-9 ]+", "${1}"),
     (r"\d{4}-\d\d-\d\dT[0-9:.]+Z", "<time>"),
     (r"(?i:less than a second|about a minute|\d+ seconds?|\d+ minutes?) ago", "<time>"),
     // The width of a column depends on the times in it.
