@@ -148,6 +148,20 @@ impl Readers {
         !self.has_unrecorded(task) && values.all(|value| shown.contains(&value))
     }
 
+    /// Whether `is_shown` accepts every value that the task may hold, and its last read of each secret.
+    pub fn is_up_to_date(
+        &self,
+        task: TaskId,
+        is_shown: impl Fn(SecretId, HeldValue) -> bool,
+    ) -> bool {
+        let mut secrets = self.0.get(&task).into_iter().flat_map(|task| &task.secrets);
+        !self.has_unrecorded(task)
+            && secrets.all(|(secret, history)| {
+                let last = history.last.as_ref().map(|last| last.value);
+                history.values().chain(last).all(|value| is_shown(*secret, value))
+            })
+    }
+
     /// Whether processes of the task may have read something that is not in the table.
     pub fn has_unrecorded(&self, task: TaskId) -> bool {
         self.0.get(&task).is_some_and(|task| task.process_tree.unrecorded_until.is_some())

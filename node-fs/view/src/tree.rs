@@ -7,7 +7,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
-use keyhole_domain::{AssignedTask, GrantId, Target, TaskId, Timestamp, Version};
+use keyhole_domain::{AssignedTask, GrantId, SecretId, Target, TaskId, Timestamp, Version};
 use sha2::{Digest, Sha256};
 
 use crate::ino::{FileKey, InodeNumbering, ViewKind};
@@ -111,6 +111,8 @@ pub(crate) struct TaskTree {
     pub(crate) incarnation: u64,
     pub(crate) grants: BTreeSet<GrantId>,
     pub(crate) files: BTreeMap<Ino, Arc<ShownFile>>,
+    /// The same files, sorted by secret. A map would need several times the memory.
+    by_secret: Vec<Arc<ShownFile>>,
     /// The directories that the task sees, without those in `.set`. In the caller view, their root
     /// is [`Ino::ROOT`].
     pub(crate) layouts: Layouts,
@@ -156,6 +158,8 @@ impl TaskTree {
         }
 
         let file_list: Vec<Arc<ShownFile>> = files.values().cloned().collect();
+        let mut by_secret = file_list.clone();
+        by_secret.sort_by_key(|file| file.value.secret);
         let layouts =
             Layouts::for_tree(&file_list, |view_kind, path| numbering.dir(view_kind, &task, path))?;
         let set = if file_list.is_empty() {
@@ -163,7 +167,16 @@ impl TaskTree {
         } else {
             Some(Arc::new(FileSet::from_tree(&layouts, task, file_list, numbering)?))
         };
-        Ok(Self { task, source: source.clone(), incarnation, grants, files, layouts, set })
+        Ok(Self {
+            task,
+            source: source.clone(),
+            incarnation,
+            grants,
+            files,
+            by_secret,
+            layouts,
+            set,
+        })
     }
 
     /// If true, the next view can reuse this tree.
@@ -181,6 +194,12 @@ impl TaskTree {
     /// Finds a directory of the task, in either view or in the current `.set`.
     pub(crate) fn dir(&self, ino: Ino) -> Option<&Directory> {
         self.layouts.dir(ino).or_else(|| self.set.as_ref()?.layouts.dir(ino))
+    }
+
+    pub(crate) fn files_of_secret(&self, secret: SecretId) -> impl Iterator<Item = &ShownFile> {
+        let start = self.by_secret.partition_point(|file| file.value.secret < secret);
+        let rest = self.by_secret.iter().skip(start).map(Arc::as_ref);
+        rest.take_while(move |file| file.value.secret == secret)
     }
 
     /// Finds a file by its path.

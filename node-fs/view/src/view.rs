@@ -34,7 +34,7 @@ mod rules_test;
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
-use keyhole_domain::{Assignment, Revision, TaskId, Timestamp};
+use keyhole_domain::{Assignment, Revision, SecretId, TaskId, Timestamp};
 
 use crate::SharedMap;
 pub use answer::{DirectoryEntry, LookupEntry, RESERVED_NAME_PREFIX, SET_DIR_NAME};
@@ -246,6 +246,15 @@ impl View {
     pub fn files(&self, task: TaskId) -> impl Iterator<Item = &ShownFile> {
         let tree = self.current.trees.get(&task);
         tree.into_iter().flat_map(|tree| tree.files.values()).map(Arc::as_ref)
+    }
+
+    /// The current files in which a task sees one secret. Finding them takes logarithmic time.
+    pub fn files_of_secret(
+        &self,
+        task: TaskId,
+        secret: SecretId,
+    ) -> impl Iterator<Item = &ShownFile> {
+        self.current.trees.get(&task).into_iter().flat_map(move |tree| tree.files_of_secret(secret))
     }
 
     /// The tasks that see nothing although they are assigned and live, with the reasons.

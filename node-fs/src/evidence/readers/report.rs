@@ -193,8 +193,16 @@ impl<'a> ReportBuilder<'a> {
     }
 
     fn task_reads(&mut self, task: &Task, past: &PastFiles<'a>) -> Vec<v1::SecretReads> {
+        let predates_mount = self.tracker.older_than_mount.lock().contains(&task.id);
+        let may_have_old_files = predates_mount || !past.is_empty();
+        let files: Vec<_> = match self.secret {
+            Some(secret) => self.view.files_of_secret(task.id, secret).collect(),
+            // Most tasks have nothing to report, and a node can have 100,000 files.
+            None if !may_have_old_files && self.is_up_to_date(task.id) => return Vec::new(),
+            None => self.view.files(task.id).collect(),
+        };
         let mut shown: BTreeMap<SecretId, Vec<HeldValue>> = BTreeMap::new();
-        for file in self.view.files(task.id).filter(|file| self.is_requested(file)) {
+        for file in files {
             shown.entry(file.value.secret).or_default().push(file.held_value());
         }
         // The processes of a task that has lost the file may still have what they have read.
@@ -206,7 +214,6 @@ impl<'a> ReportBuilder<'a> {
         let with_readers = *with_readers
             && (readers_of.is_empty() || readers_of.iter().any(|id| id == task.id.as_str()));
         let mut to_check = self.secrets_to_check(task.id, &shown, past, with_readers);
-        let predates_mount = self.tracker.older_than_mount.lock().contains(&task.id);
         if predates_mount {
             to_check.extend(shown.keys());
         }
@@ -253,6 +260,12 @@ impl<'a> ReportBuilder<'a> {
             }
         }
         reads
+    }
+
+    fn is_up_to_date(&self, task: TaskId) -> bool {
+        self.tracker.readers.lock().table().is_up_to_date(task, |secret, value| {
+            self.view.files_of_secret(task, secret).any(|file| file.held_value() == value)
+        })
     }
 
     /// The secrets for which the task's processes have to be inspected.

@@ -96,6 +96,33 @@ impl FakeTask {
     fn old_holders(&mut self) -> Vec<(u32, HoldKind)> {
         self.holders_of(value(1))
     }
+
+    fn is_up_to_date(&self, shown_version: u64) -> bool {
+        self.readers.is_up_to_date(TASK, |_, held| held == value(shown_version))
+    }
+}
+
+#[test]
+fn task_is_up_to_date_only_after_a_census_finds_no_old_holder() {
+    let mut task = FakeTask::new();
+    assert!(task.is_up_to_date(1));
+    task.read(MAIN, 1);
+    let child = task.fork(MAIN);
+    task.read(MAIN, 2);
+    task.exit(child);
+    assert!(!task.is_up_to_date(2));
+    assert_eq!(task.old_holders(), []);
+    assert!(task.is_up_to_date(2));
+}
+
+/// An init container may have copied the value before it exited.
+#[test]
+fn task_whose_last_read_is_old_is_not_up_to_date_even_without_a_holder() {
+    let mut task = FakeTask::new();
+    task.read(MAIN, 1);
+    task.exit(MAIN);
+    assert_eq!(task.old_holders(), []);
+    assert!(!task.is_up_to_date(2));
 }
 
 #[test]
@@ -189,6 +216,7 @@ fn lost_record_matters_until_each_older_process_has_read_or_exited() {
     task.read(MAIN, 2);
     task.fork(MAIN);
     assert!(!task.readers.holds_only(TASK, SECRET, &[value(2)]));
+    assert!(!task.is_up_to_date(2));
     assert_eq!(task.holders_of(HeldValue::Unrecorded), [(child, HoldKind::Fork)]);
     task.exit(child);
     assert_eq!(task.holders_of(HeldValue::Unrecorded), []);

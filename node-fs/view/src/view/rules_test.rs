@@ -53,6 +53,23 @@ fn tasks_of_one_service_share_no_inode() {
 }
 
 #[test]
+fn all_files_of_a_secret_are_found_and_only_in_their_own_task() {
+    let mut grants: Vec<_> = (1..=20).map(|id| grant(id, &format!("f{id}"), 2)).collect();
+    grants.push(AssignedGrant { id: GrantId(21), ..grant(7, "pinned", 1) });
+    let view = initial_view(vec![assigned(1, grants), assigned(2, vec![grant(30, "other", 1)])]);
+    let targets = |n, id| {
+        let files = view.files_of_secret(task(n), grant(id, "any", 1).value.secret);
+        BTreeSet::from_iter(files.map(|file| file.target.as_str()))
+    };
+    assert_eq!(targets(1, 1), ["f1"].into());
+    assert_eq!(targets(1, 7), ["f7", "pinned"].into());
+    assert_eq!(targets(1, 20), ["f20"].into());
+    for (n, id) in [(1, 30), (2, 7), (9, 7)] {
+        assert_eq!(targets(n, id), [].into(), "task {n}, secret {id}");
+    }
+}
+
+#[test]
 fn caller_without_a_task_sees_an_empty_directory() {
     let view = two_tasks();
     for caller in [None, Some(task(9))] {
