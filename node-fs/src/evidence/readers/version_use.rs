@@ -2,7 +2,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use keyhole_domain::{HoldKind, ReadPattern, SecretId, Version};
+use keyhole_domain::{HoldKind, ReadPattern, SecretId};
 use keyhole_view::cgroup::CgroupPath;
 use keyhole_view::readers::HeldValue;
 
@@ -59,11 +59,12 @@ impl ReaderTracker {
         search: &mut MemberSearch,
     ) -> (TaskMembers, VersionUse) {
         let view = updater.published_view().view().clone();
-        let shown_versions: BTreeSet<(SecretId, Version)> =
-            view.files(task.id).map(|file| (file.value.secret, file.value.version)).collect();
+        let files = |secret| view.files_of_secret(task.id, secret);
         // The numbers decide, so that a restore does not restart every task.
         let is_shown = |secret, value| match value {
-            HeldValue::Version { version, .. } => shown_versions.contains(&(secret, version)),
+            HeldValue::Version { version, .. } => {
+                files(secret).any(|file| file.value.version == version)
+            }
             HeldValue::Unrecorded => false,
         };
 
@@ -89,8 +90,8 @@ impl ReaderTracker {
                 }
                 // A pod that restarts in place never reads a secret again that it has lost.
                 Some(_) => {
-                    usage.has_old_read |= pattern.counts(HoldKind::Read)
-                        && shown_versions.iter().any(|(id, _)| *id == secret)
+                    usage.has_old_read |=
+                        pattern.counts(HoldKind::Read) && files(secret).next().is_some()
                 }
                 None => {}
             }
