@@ -76,7 +76,19 @@ impl State {
         if self.level >= min_level::VERSION_AUTHORS {
             self.record_authors(&envelope.actor, &effects);
         }
+        self.index_changed_secrets(&effects);
         Ok(effects)
+    }
+
+    fn index_changed_secrets(&mut self, effects: &CommandEffects) {
+        for row in &effects.rows {
+            let RowKey::Secret(id) = row else { continue };
+            if self.secrets.get(id).is_some_and(|secret| secret.is_expiring_or_synced()) {
+                self.expiring_or_synced.insert(*id);
+            } else {
+                self.expiring_or_synced.remove(id);
+            }
+        }
     }
 
     /// Sets the author of the versions that the current command created.

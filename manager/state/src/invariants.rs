@@ -12,6 +12,7 @@ impl State {
     /// Checks all invariants. The error describes the first broken invariant.
     pub fn check_invariants(&self) -> Result<(), String> {
         self.verify_name_indexes()?;
+        self.verify_expiring_or_synced()?;
         self.verify_versions()?;
         self.verify_results()?;
         self.verify_canary_versions()?;
@@ -99,6 +100,15 @@ impl State {
             Ok(())
         } else {
             Err("the index of service names differs from the services".into())
+        }
+    }
+
+    fn verify_expiring_or_synced(&self) -> Result<(), String> {
+        let expected = self.secrets.values().filter(|secret| secret.is_expiring_or_synced());
+        if expected.map(|secret| &secret.id).eq(&self.expiring_or_synced) {
+            Ok(())
+        } else {
+            Err("the index of expiring and synced secrets differs from the secrets".into())
         }
     }
 

@@ -212,6 +212,16 @@ impl<'a> ScopedState<'a> {
         entries_after(&self.state.secrets, last).filter(move |secret| self.has_secret(secret))
     }
 
+    /// As [`Self::secrets_after`], but only those with an expiry date or an external origin.
+    pub fn expiring_or_synced_after(
+        self,
+        last: Option<SecretId>,
+    ) -> impl Iterator<Item = &'a Secret> {
+        let start = last.map_or(Bound::Unbounded, Bound::Excluded);
+        let ids = self.state.expiring_or_synced.range((start, Bound::Unbounded));
+        ids.filter_map(move |id| self.secret(*id))
+    }
+
     /// The visible services, in the order of their ids.
     pub fn services(self) -> impl Iterator<Item = &'a Service> {
         self.services_after(None)
@@ -273,6 +283,12 @@ impl<'a> ScopedState<'a> {
             .into_iter()
             .filter(|name| self.has_service_named(name))
             .collect()
+    }
+
+    /// Whether a template or a visible service uses the secret.
+    pub fn is_used(self, secret: SecretId) -> bool {
+        self.state.services.has_user(secret, |service| self.scope.has_service(&service.name))
+            || self.state.templates_of(secret).next().is_some()
     }
 
     /// Whether a service of this name is in the scope. It need not exist.

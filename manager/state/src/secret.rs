@@ -15,6 +15,7 @@ use crate::{
     Versions,
     apply::{ApplyContext, CommandEffects},
     changed_results,
+    plan::labels::EXPIRY_LABEL,
 };
 
 /// The length of the AES-GCM tag at the end of each ciphertext.
@@ -100,6 +101,10 @@ impl Secret {
             Some(version) if self.current == self.last => version.created_at,
             _ => self.updated_at,
         }
+    }
+
+    pub(crate) fn is_expiring_or_synced(&self) -> bool {
+        self.origin.is_some() || self.labels.value(EXPIRY_LABEL).is_some()
     }
 
     fn kept(&self) -> Vec<Version> {

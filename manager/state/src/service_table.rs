@@ -66,6 +66,11 @@ impl ServiceTable {
         users.into_iter().filter_map(|id| self.by_id.get(id))
     }
 
+    /// Unlike [`Self::users_of`], this does not allocate, which matters in a scan of all secrets.
+    pub(crate) fn has_user(&self, secret: SecretId, is_match: impl Fn(&Service) -> bool) -> bool {
+        self.uses_of(secret).filter_map(|(_, user, _)| self.by_id.get(user)).any(is_match)
+    }
+
     /// The versions of a secret that services have pinned.
     pub(crate) fn pinned_versions(&self, secret: SecretId) -> BTreeSet<Version> {
         self.uses_of(secret).filter_map(|(_, _, pinned)| *pinned).collect()

@@ -29,6 +29,8 @@ pub struct State {
     pub(crate) secret_names: BTreeMap<SecretName, SecretId>,
     /// The secrets that have a canary version.
     pub(crate) canary_secrets: BTreeSet<SecretId>,
+    /// The secrets with an expiry date or an external origin, which the list of problems checks.
+    pub(crate) expiring_or_synced: BTreeSet<SecretId>,
     pub(crate) services: ServiceTable,
     pub(crate) service_names: BTreeMap<ServiceName, ServiceId>,
     pub(crate) tasks: TaskTable,
@@ -193,6 +195,11 @@ impl State {
         state.canary_secrets = secrets
             .iter()
             .filter(|(_, secret)| secret.canary.is_some())
+            .map(|(id, _)| *id)
+            .collect();
+        state.expiring_or_synced = secrets
+            .iter()
+            .filter(|(_, secret)| secret.is_expiring_or_synced())
             .map(|(id, _)| *id)
             .collect();
         state.secrets = secrets.into_iter().collect();

@@ -10,7 +10,7 @@ use keyhole_state::problems::{
     Problem, ProblemFacts, ProblemKind, ProgramExit, RefusedStart, RotatorFacts, SectionFacts,
     StoppedRestart, TaskWithoutFiles, UnknownVersionUse, problems,
 };
-use keyhole_state::{LookupIntent, Scope, Secret, State};
+use keyhole_state::{LookupIntent, Scope, ScopedState, Secret, State};
 use tonic::Status;
 
 use super::cluster_info::{self, is_writable};
@@ -193,38 +193,61 @@ fn classify_answer(
     }
 }
 
-/// Scans all secrets in short batches, because no command can be applied during a batch.
 async fn add_secrets<A: Action>(
     manager: &Manager,
     by: &Authorized<A>,
     viewer: ProblemViewer<'_>,
     facts: &mut ProblemFacts,
 ) {
-    let mut unused = Vec::new();
-    let mut last: Option<SecretId> = None;
-    loop {
-        last = manager.view(by, |state| {
-            let scoped = state.scoped_to(viewer.scope);
-            let mut last_of_batch = None;
-            for secret in scoped.secrets_after(last).take(LIST_PAGE_SIZE) {
-                add_secret(secret, facts);
-                if !viewer.skip_unused
-                    && scoped.users_of(secret.id).is_empty()
-                    && state.templates_of(secret.id).next().is_none()
-                {
-                    unused.push((secret.updated_at, secret.name.to_string()));
-                }
-                last_of_batch = Some(secret.id);
-            }
-            last_of_batch
-        });
-        if last.is_none() {
-            break;
+    scan_in_batches(manager, by, viewer.scope, |scoped, after| {
+        let mut last = None;
+        for secret in scoped.expiring_or_synced_after(after).take(LIST_PAGE_SIZE) {
+            add_secret(secret, facts);
+            last = Some(secret.id);
         }
+        last
+    })
+    .await;
+    if !viewer.skip_unused {
+        facts.unused = unused_secrets(manager, by, viewer.scope).await;
+    }
+}
+
+/// The names of the unused secrets, oldest first.
+async fn unused_secrets<A: Action>(
+    manager: &Manager,
+    by: &Authorized<A>,
+    scope: &Scope,
+) -> Vec<String> {
+    let mut unused = Vec::new();
+    scan_in_batches(manager, by, scope, |scoped, after| {
+        let mut last = None;
+        for secret in scoped.secrets_after(after).take(LIST_PAGE_SIZE) {
+            if !scoped.is_used(secret.id) {
+                unused.push((secret.updated_at, secret.name.to_string()));
+            }
+            last = Some(secret.id);
+        }
+        last
+    })
+    .await;
+    unused.sort();
+    unused.into_iter().map(|(_, name)| name).collect()
+}
+
+/// Scans secrets in short batches, because no command can be applied during one. `scan_batch` gets
+/// the last secret of the previous batch, and returns its own last secret, or `None` if it is empty.
+async fn scan_in_batches<A: Action>(
+    manager: &Manager,
+    by: &Authorized<A>,
+    scope: &Scope,
+    mut scan_batch: impl FnMut(ScopedState<'_>, Option<SecretId>) -> Option<SecretId>,
+) {
+    let mut last = None;
+    while let Some(id) = manager.view(by, |state| scan_batch(state.scoped_to(scope), last)) {
+        last = Some(id);
         tokio::task::yield_now().await;
     }
-    unused.sort();
-    facts.unused = unused.into_iter().map(|(_, name)| name).collect();
 }
 
 fn add_secret(secret: &Secret, facts: &mut ProblemFacts) {
