@@ -69,6 +69,8 @@ fn lists_show_the_worst_row_first_and_filter_by_label() {
     assert!(page.contains("pw") && page.contains("a-59") && !page.contains("a-0"), "{page}");
     browser.open(&ui.address("/services/web"));
     browser.wait_for_text("outdated pw: version 1");
+    browser.open(&ui.address("/nodes/z"));
+    browser.wait_for_text("outdated pw: version 1");
 
     machine.node.stop(Signal::TERM);
     browser.open(&ui.address("/nodes"));

@@ -13,12 +13,13 @@ use super::context::PageContext;
 use super::problems::object_problems;
 use super::rollouts::rollout_section;
 use super::route::ObjectKind;
-use super::tasks::{running_services, task_section};
+use super::tasks::{granted_secrets, running_services, secret_names, task_section};
 
 pub(super) async fn service(name: &str, ctx: &mut PageContext<'_>) -> Result<Page, Failure> {
     let service = ctx.manager.api.inspect_service(object_request(name)).await?.into_inner();
     let tasks =
         ctx.manager.api.service_tasks(object_request(&service.id)).await?.into_inner().tasks;
+    let secrets = secret_names(&service);
     let health = ctx.health_of_services(vec![service.id]).await?;
     let problems = ctx.problems_once_loaded().await?;
     let mut spec = service.spec.unwrap_or_default();
@@ -41,7 +42,7 @@ pub(super) async fn service(name: &str, ctx: &mut PageContext<'_>) -> Result<Pag
         heading("service", &service.name, &service.name, &facts),
         object_problems(&problems, ObjectKind::Service, &service.name),
         rollout_section(&health),
-        task_section(&tasks, &health, ctx).await?,
+        task_section(&tasks, secrets, &health, ctx).await?,
         grants,
     ];
     Ok(Page { title: service.name, sections })
@@ -81,10 +82,11 @@ pub(super) async fn node(name: &str, ctx: &mut PageContext<'_>) -> Result<Page, 
             dt { "Secrets it has received" } dd { (command(&format!("keyhole audit exposed --node {}", node.id))) }
         }
     };
+    let secrets = granted_secrets(&tasks, ctx).await?;
     let health = ctx.health_of_services(running_services(&tasks)).await?;
     let sections = vec![
         heading("node", &node.id, &node.hostname, &facts),
-        task_section(&tasks, &health, ctx).await?,
+        task_section(&tasks, secrets, &health, ctx).await?,
     ];
     Ok(Page { title: node.hostname, sections })
 }

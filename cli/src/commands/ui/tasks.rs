@@ -34,14 +34,18 @@ pub(super) fn running_services(tasks: &[v1::TaskInfo]) -> Vec<String> {
     ids.into_iter().take(MAX_ROWS).collect()
 }
 
+/// The table of tasks, with the versions of `secrets` that each one uses.
 pub(super) async fn task_section(
     tasks: &[v1::TaskInfo],
+    mut secrets: BTreeSet<String>,
     health: &[v1::RolloutInfo],
     ctx: &mut PageContext<'_>,
 ) -> Result<Markup, Failure> {
-    let has_many_tasks = tasks.iter().filter(|task| task.ended_at == 0).count() > MAX_ROWS;
-    let secrets =
-        if has_many_tasks { BTreeSet::new() } else { granted_secrets(tasks, ctx).await? };
+    let running = running_count(tasks);
+    let has_many_tasks = running > MAX_ROWS;
+    if running == 0 || has_many_tasks {
+        secrets.clear();
+    }
     let is_partial = has_many_tasks || secrets.len() > MAX_SECRETS;
     let mut deliveries = ctx.deliveries(secrets.into_iter().take(MAX_SECRETS).collect()).await?;
     for delivery in &mut deliveries {
@@ -60,17 +64,28 @@ pub(super) async fn task_section(
     })
 }
 
-async fn granted_secrets(
+fn running_count(tasks: &[v1::TaskInfo]) -> usize {
+    tasks.iter().filter(|task| task.ended_at == 0).count()
+}
+
+/// The secrets of the running tasks. Stops when it has more than [`task_section`] can show.
+pub(super) async fn granted_secrets(
     tasks: &[v1::TaskInfo],
     ctx: &mut PageContext<'_>,
 ) -> Result<BTreeSet<String>, Failure> {
     let mut secrets = BTreeSet::new();
+    if running_count(tasks) > MAX_ROWS {
+        return Ok(secrets);
+    }
     for id in running_services(tasks) {
         let service = match ctx.manager.api.inspect_service(object_request(&id)).await {
             Err(status) if status.code() == Code::NotFound => continue,
             response => response?.into_inner(),
         };
         secrets.extend(secret_names(&service));
+        if secrets.len() > MAX_SECRETS {
+            break;
+        }
     }
     Ok(secrets)
 }
