@@ -397,6 +397,13 @@ impl Operator for FakeManager {
         Err(Status::unimplemented("as a manager of 0.3 answers"))
     }
 
+    async fn secret_statuses(
+        &self,
+        _: Request<SecretStatusesRequest>,
+    ) -> RpcResult<SecretDeliveryList> {
+        Err(Status::unimplemented("as a manager of 0.3 answers"))
+    }
+
     async fn secret_status(&self, _: Request<ObjectRequest>) -> RpcResult<SecretDelivery> {
         let delivery = |letter, version, connected| TaskDelivery {
             task: id(letter),

@@ -284,6 +284,7 @@ operator_api! {
     list_secrets(ListRequest) -> SecretList: ListSecrets, secrets::list;
     inspect_secret(ObjectRequest) -> SecretInfo: InspectSecret, secrets::inspect;
     secret_status(ObjectRequest) -> SecretDelivery: SecretStatus, secret_status::secret_status;
+    secret_statuses(SecretStatusesRequest) -> SecretDeliveryList: SecretStatus, secret_status::secret_statuses;
     rollout_status(RolloutStatusRequest) -> RolloutList: SecretStatus, rollouts::status;
     list_old_versions(ListRequest) -> OldVersionList: ListOldVersions, secret_status::old_versions;
     ask_rotation(AskRotationRequest) -> RotationList: AskRotation, rotations::request_rotation;

@@ -1,7 +1,9 @@
 //! Gathers the inputs from which `keyhole_evidence` finds the holders of a secret.
 
 use std::collections::{BTreeMap, BTreeSet};
+use std::sync::Arc;
 
+use futures::future::join_all;
 use futures::stream::{self, StreamExt};
 use keyhole_domain::{NodeId, SecretId};
 use keyhole_evidence::{Holder, NodeReport, Reports};
@@ -16,9 +18,11 @@ use crate::peer_reports::ClusterSessions;
 /// How many polls a node receives at a time.
 const CONCURRENT_POLLS: usize = 8;
 
+type NodesBySecret = BTreeMap<SecretId, BTreeSet<NodeId>>;
+
 /// What the managers and the nodes have reported about one secret.
 pub(crate) struct HolderReports {
-    pub(crate) sessions: ClusterSessions,
+    pub(crate) sessions: Arc<ClusterSessions>,
     /// For each carrier of the secret, the nodes that were asked and their answers.
     pub(crate) answers: Vec<(SecretId, BTreeSet<NodeId>, NodeAnswers)>,
 }
@@ -29,11 +33,34 @@ impl HolderReports {
     pub(crate) async fn gather(
         manager: &Manager,
         template: &v1::ReadsQuestion,
-        nodes_by_secret: BTreeMap<SecretId, BTreeSet<NodeId>>,
+        nodes_by_secret: NodesBySecret,
     ) -> Self {
-        // Sessions first, so that no node answers from a view older than its confirmed revision.
         let nodes = nodes_by_secret.values().flatten().copied().collect();
-        let sessions = ClusterSessions::gather(manager, nodes).await;
+        let sessions = Arc::new(ClusterSessions::gather(manager, nodes).await);
+        Self::poll(manager, sessions, template, nodes_by_secret).await
+    }
+
+    /// As [`Self::gather`], for several secrets. They share the sessions, which list every file of
+    /// their nodes. The polls run concurrently, so that a node that hangs delays them only once.
+    pub(crate) async fn gather_many(
+        manager: &Manager,
+        polls: Vec<(v1::ReadsQuestion, NodesBySecret)>,
+    ) -> Vec<Self> {
+        let nodes = polls.iter().flat_map(|(_, nodes)| nodes.values().flatten()).copied().collect();
+        let sessions = &Arc::new(ClusterSessions::gather(manager, nodes).await);
+        join_all(polls.into_iter().map(|(template, nodes)| async move {
+            Self::poll(manager, sessions.clone(), &template, nodes).await
+        }))
+        .await
+    }
+
+    /// The sessions come first, so that no node answers from a view older than its confirmed revision.
+    async fn poll(
+        manager: &Manager,
+        sessions: Arc<ClusterSessions>,
+        template: &v1::ReadsQuestion,
+        nodes_by_secret: NodesBySecret,
+    ) -> Self {
         let answers =
             poll_per_secret(manager, template, nodes_by_secret.into_iter().collect()).await;
         Self { sessions, answers }

@@ -26,7 +26,7 @@ const ROLES: [(Role, OperatorRole); 5] = [
 pub(crate) fn request_name(method: &str) -> String {
     let method = match method {
         "rollback_secrets" => "rollback_secret",
-        "rollout_status" => "secret_status",
+        "rollout_status" | "secret_statuses" => "secret_status",
         _ => method,
     };
     let capital = |word: &str| word[..1].to_uppercase() + &word[1..];
@@ -108,6 +108,40 @@ async fn names(operator: &mut Operator) -> (Vec<String>, Vec<String>) {
     secret_names.sort();
     service_names.sort();
     (secret_names, service_names)
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn the_status_of_several_secrets_matches_single_requests_within_the_scope() {
+    let manager = TestManager::init().await;
+    let mut root = manager.operator().await;
+    for name in ["web-a", "web-b", "db_1"] {
+        create(&mut root, name, b"one").await.unwrap();
+    }
+    service(&mut root, "web", &["web-a", "db_1"], &[]).await;
+    service(&mut root, "api_1", &["web-b"], &[]).await;
+    let node = manager.join("alpha").await;
+    for (n, service_name) in [(1, "web"), (2, "api_1")] {
+        node.claim(&manager, n, service_name).await.unwrap();
+    }
+    let writer = manager.create_operator("ann", OperatorRole::Writer, &["web*"]).await;
+    let (mut ann, _) = writer.connect(&manager).await;
+    let request = |names: &[&str]| v1::SecretStatusesRequest {
+        secrets: names.iter().map(ToString::to_string).collect(),
+    };
+
+    let response = ann.secret_statuses(request(&["web-b", "db_1", "web-gone", "web-a"])).await;
+    let statuses = response.unwrap().into_inner().deliveries;
+    let counts: Vec<_> =
+        statuses.iter().map(|status| (&*status.name, status.tasks.len(), status.hidden)).collect();
+    assert_eq!(counts, [("web-b", 0, 1), ("web-a", 1, 0)]);
+    for status in statuses {
+        let single = ann.secret_status(object(&status.id)).await.unwrap().into_inner();
+        assert_eq!(status.tasks, single.tasks);
+    }
+
+    ann.secret_statuses(request(&["web-a"; 100])).await.unwrap();
+    let too_many = ann.secret_statuses(request(&["web-a"; 101])).await;
+    refused(too_many, Code::InvalidArgument, "at most 100");
 }
 
 #[tokio::test(flavor = "multi_thread")]

@@ -51,6 +51,7 @@ pub(crate) async fn every_operator_rpc(
         list_secrets ListRequest,
         inspect_secret ObjectRequest,
         secret_status ObjectRequest,
+        secret_statuses SecretStatusesRequest,
         list_old_versions ListRequest,
         list_problems ListProblemsRequest,
         watch_delivery WatchDeliveryRequest,

@@ -4,8 +4,7 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
-use futures::stream::{self, StreamExt};
-use keyhole_client::manager::{ManagerClient, object_request};
+use keyhole_client::manager::ManagerClient;
 use keyhole_proto::v1;
 use keyhole_terminal::failure::Failure;
 use tokio::sync::Mutex;
@@ -17,8 +16,6 @@ use super::route::Query;
 /// An open page must not keep the managers busy, so it pauses for this multiple of its latency.
 pub(super) const PAUSE_FACTOR: u32 = 4;
 const PROBLEMS_LIFETIME: Duration = Duration::from_secs(2);
-/// A page's worth, so that a node that hangs delays a list only once.
-const CONCURRENT_REQUESTS: usize = 50;
 
 pub(super) type Problems = Arc<[v1::Problem]>;
 
@@ -88,22 +85,17 @@ impl PageContext<'_> {
 
     /// Asks the nodes about these secrets. A secret that was just removed is left out.
     pub(super) async fn deliveries(
-        &self,
+        &mut self,
         secrets: Vec<String>,
     ) -> Result<Vec<v1::SecretDelivery>, Failure> {
-        let requests = secrets.into_iter().map(|secret| {
-            let mut api = self.manager.api.clone();
-            async move { api.secret_status(object_request(&secret)).await }
-        });
-        let mut responses = stream::iter(requests).buffered(CONCURRENT_REQUESTS);
-        let mut deliveries = Vec::new();
-        while let Some(response) = responses.next().await {
-            match response {
-                Err(status) if status.code() == Code::NotFound => {}
-                response => deliveries.push(response?.into_inner()),
-            }
+        if secrets.is_empty() {
+            return Ok(Vec::new());
         }
-        Ok(deliveries)
+        match self.manager.api.secret_statuses(v1::SecretStatusesRequest { secrets }).await {
+            // Managers before 0.4 lack this call.
+            Err(status) if status.code() == Code::Unimplemented => Ok(Vec::new()),
+            response => Ok(response?.into_inner().deliveries),
+        }
     }
 
     pub(super) async fn rollouts_of_secret(

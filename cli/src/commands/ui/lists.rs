@@ -145,7 +145,8 @@ async fn secret_table(
     let problems = ctx.problems().await?;
     // Services outside the viewer's scope may have a grant.
     let is_limited = problems.iter().any(|problem| has_kind(problem, ProblemKind::NotShown));
-    let granted = secrets.iter().filter(|secret| is_limited || !secret.services.is_empty());
+    let may_be_granted = |secret: &v1::SecretInfo| is_limited || !secret.services.is_empty();
+    let granted = secrets.iter().filter(|secret| may_be_granted(secret));
     let deliveries = ctx.deliveries(granted.map(|secret| secret.id.clone()).collect()).await?;
     let mut states: BTreeMap<_, _> = deliveries
         .into_iter()
@@ -154,8 +155,11 @@ async fn secret_table(
 
     let mut rows = Vec::new();
     for secret in secrets {
-        let delivery =
-            states.remove(&secret.id).unwrap_or_else(|| badge(Tone::Plain, "not granted"));
+        let delivery = match states.remove(&secret.id) {
+            Some(state) => state,
+            None if may_be_granted(secret) => badge(Tone::Plain, "not checked"),
+            None => badge(Tone::Plain, "not granted"),
+        };
         let (tone, state) =
             state_cell(&delivery, &concerning(&problems, ObjectKind::Secret, &secret.name));
         let current = secret.versions.iter().find(|version| version.current);

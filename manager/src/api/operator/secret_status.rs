@@ -9,10 +9,10 @@ mod rows;
 
 use std::collections::BTreeSet;
 
-use keyhole_domain::{NodeId, Version};
+use keyhole_domain::{NodeId, SecretId, Version};
 use keyhole_evidence::{Effect, Holder, HolderCheck, Reason, nodes_to_poll};
 use keyhole_proto::v1::{self, idle_holder};
-use keyhole_state::{LookupIntent, ScopedState, Secret, State, Task};
+use keyhole_state::{LookupIntent, Rejection, ScopedState, Secret, State, Task};
 use tonic::Status;
 
 use super::canaries;
@@ -22,66 +22,118 @@ use crate::manager::Manager;
 use crate::node_poller::NodeAnswers;
 use crate::node_reports::HolderReports;
 use crate::peer_reports::ClusterSessions;
-use crate::status::rejected;
+use crate::status::{invalid, rejected};
 use crate::{clock, node_reports};
 
 /// How long nodes remember the exits of programs.
 const EXIT_RETENTION_NANOS: u64 = 600 * 1_000_000_000;
+/// The limit of one request. A list of the web UI has up to this many rows.
+const MAX_SECRETS: usize = 100;
 
 pub(super) async fn secret_status(
     manager: &Manager,
     by: &Authorized<act::SecretStatus>,
     request: v1::ObjectRequest,
 ) -> Result<v1::SecretDelivery, Status> {
-    let (poll, poll_targets, is_rotated) = manager.read_scoped(by, |scoped| {
-        let secret =
-            scoped.find_secret(&request.object, LookupIntent::Show).map_err(|e| rejected(&e))?;
-        let canaries = secret.canary.iter().flat_map(|trial| &trial.canaries);
-        let poll = canaries::readers_request(canaries.map(|canary| canary.task));
-        Ok::<_, Status>((
-            poll,
-            nodes_to_poll(scoped.state, secret.id),
-            scoped.state.rotations().contains_key(&secret.id),
-        ))
-    })?;
+    let id = manager
+        .read_scoped(by, |scoped| find_id(scoped, &request.object))
+        .map_err(|rejection| rejected(&rejection))?;
+    let status = gather(manager, by, &[id]).await.pop();
+    status.ok_or_else(|| Status::not_found(format!("secret {} not found", request.object)))
+}
 
+pub(super) async fn secret_statuses(
+    manager: &Manager,
+    by: &Authorized<act::SecretStatus>,
+    request: v1::SecretStatusesRequest,
+) -> Result<v1::SecretDeliveryList, Status> {
+    if request.secrets.len() > MAX_SECRETS {
+        return Err(invalid(format!("too many secrets; request at most {MAX_SECRETS} at a time")));
+    }
+    let ids: Vec<_> = manager.read_scoped(by, |scoped| {
+        request.secrets.iter().filter_map(|text| find_id(scoped, text).ok()).collect()
+    });
+    Ok(v1::SecretDeliveryList { deliveries: gather(manager, by, &ids).await })
+}
+
+fn find_id(scoped: ScopedState<'_>, text: &str) -> Result<SecretId, Rejection> {
+    scoped.find_secret(text, LookupIntent::Show).map(|secret| secret.id)
+}
+
+/// Polls the nodes about these secrets. A secret that is removed meanwhile is left out.
+async fn gather(
+    manager: &Manager,
+    by: &Authorized<act::SecretStatus>,
+    ids: &[SecretId],
+) -> Vec<v1::SecretDelivery> {
+    let mut polls = Vec::new();
+    let mut is_any_rotated = false;
+    for id in ids {
+        manager.view(by, |state| {
+            polls.push((reads_request(state, *id), nodes_to_poll(state, *id)));
+            is_any_rotated |= state.rotations().contains_key(id);
+        });
+    }
     let sessions =
-        if is_rotated { Some(ClusterSessions::gather_detailed(manager).await) } else { None };
-    let holder_reports = HolderReports::gather(manager, &poll, poll_targets).await;
-    manager.read_scoped(by, |scoped| {
-        let secret =
-            scoped.find_secret(&request.object, LookupIntent::Show).map_err(|e| rejected(&e))?;
-        let holders = holder_reports.holders(scoped.state, secret);
-        let (tasks, hidden) = rows::task_rows(scoped, secret, &holder_reports, &holders);
-        let mut status = v1::SecretDelivery {
-            id: secret.id.to_string(),
-            name: secret.name.to_string(),
-            current: secret.current.get(),
-            previous: scoped.state.rollback_target(secret.id).map_or(0, Version::get),
-            trial: canaries::describe(scoped, secret, &holder_reports.answers),
-            revision: Some(revision_out(scoped.state.revision())),
-            tasks,
-            hidden,
-            rotator: sessions
-                .and_then(|sessions| sessions.rotators().remove(&secret.name).cloned()),
-            idle: holders.iter().filter_map(|holder| idle_holder(scoped, secret, holder)).collect(),
-            ..Default::default()
-        };
+        if is_any_rotated { Some(ClusterSessions::gather_detailed(manager).await) } else { None };
+    let rotators = sessions.as_ref().map(ClusterSessions::rotators).unwrap_or_default();
+    let reports = HolderReports::gather_many(manager, polls).await;
 
-        for (carrier, polled_nodes, answers) in &holder_reports.answers {
-            let Some(carrier) = scoped.state.secrets().get(carrier) else { continue };
-            // A later change of another input is not this secret's fault.
-            if scoped.state.cause_of(carrier.id) == secret.id || carrier.id == secret.id {
-                add_exits(&mut status, scoped, carrier, polled_nodes, answers);
+    let mut statuses = Vec::new();
+    for (id, holder_reports) in ids.iter().zip(reports) {
+        statuses.extend(manager.read_scoped(by, |scoped| {
+            let secret = scoped.secret(*id)?;
+            let mut status = describe(scoped, secret, &holder_reports);
+            if scoped.state.rotations().contains_key(id) {
+                status.rotator = rotators.get(&secret.name).copied().cloned();
             }
+            Some(status)
+        }));
+        // Each secret may have thousands of tasks.
+        tokio::task::yield_now().await;
+    }
+    statuses
+}
+
+fn reads_request(state: &State, secret: SecretId) -> v1::ReadsQuestion {
+    let version = state.secrets().get(&secret).and_then(|secret| secret.canary.as_ref());
+    let canaries = version.iter().flat_map(|version| &version.canaries);
+    canaries::readers_request(canaries.map(|canary| canary.task))
+}
+
+fn describe(
+    scoped: ScopedState<'_>,
+    secret: &Secret,
+    holder_reports: &HolderReports,
+) -> v1::SecretDelivery {
+    let holders = holder_reports.holders(scoped.state, secret);
+    let (tasks, hidden) = rows::task_rows(scoped, secret, holder_reports, &holders);
+    let mut status = v1::SecretDelivery {
+        id: secret.id.to_string(),
+        name: secret.name.to_string(),
+        current: secret.current.get(),
+        previous: scoped.state.rollback_target(secret.id).map_or(0, Version::get),
+        trial: canaries::describe(scoped, secret, &holder_reports.answers),
+        revision: Some(revision_out(scoped.state.revision())),
+        tasks,
+        hidden,
+        idle: holders.iter().filter_map(|holder| idle_holder(scoped, secret, holder)).collect(),
+        ..Default::default()
+    };
+
+    for (carrier, polled_nodes, answers) in &holder_reports.answers {
+        let Some(carrier) = scoped.state.secrets().get(carrier) else { continue };
+        // A later change of another input is not this secret's fault.
+        if scoped.state.cause_of(carrier.id) == secret.id || carrier.id == secret.id {
+            add_exits(&mut status, scoped, carrier, polled_nodes, answers);
         }
-        // A program with several results of this secret has exited only once.
-        let mut exited = BTreeSet::new();
-        status.ends.retain(|exit| exited.insert((exit.task.clone(), exit.pid, exit.started_at)));
-        status.silent.sort();
-        status.silent.dedup();
-        Ok(status)
-    })
+    }
+    // A program with several results of this secret has exited only once.
+    let mut exited = BTreeSet::new();
+    status.ends.retain(|exit| exited.insert((exit.task.clone(), exit.pid, exit.started_at)));
+    status.silent.sort();
+    status.silent.dedup();
+    status
 }
 
 fn idle_holder(
