@@ -8,7 +8,7 @@ use std::path::PathBuf;
 use std::time::{Duration, Instant};
 
 use keyhole_tests::operator::Operator;
-use keyhole_tests::{Cluster, Node, Probe, wait};
+use keyhole_tests::{Cluster, Node, NodeOptions, Probe, wait};
 use rustix::process::Signal;
 use tokio::runtime::Runtime;
 
@@ -23,6 +23,15 @@ const ROTATIONS: u32 = 200;
 const MEMORY_AIM: Aim = Aim::AtMost(250.0);
 const STARTUP_AIM: Aim = Aim::AtMost(2.0);
 const TIMEOUT: Duration = Duration::from_secs(120);
+const PAGES: [&str; 7] = [
+    "/",
+    "/secrets",
+    "/secrets/s0-0",
+    "/services",
+    "/services/service0",
+    "/nodes/large",
+    "/search?q=nothing",
+];
 
 /// How many services there are, and how many secrets each of them has for itself.
 #[derive(Clone, Copy)]
@@ -39,7 +48,10 @@ pub(crate) fn measure() -> Vec<Figure> {
     let manager_start = timed(|| cluster.restart(Signal::TERM));
     let manager = memory(cluster.manager().pid());
 
-    let mut node = cluster.node();
+    let mut node = cluster.node_with(NodeOptions {
+        args: vec!["--hostname=large".to_owned()],
+        ..NodeOptions::default()
+    });
     let tasks = Tasks::new(&node, SIZE);
     let added = timed(|| tasks.add_all(&node));
     tasks.wait();
@@ -54,13 +66,11 @@ pub(crate) fn measure() -> Vec<Figure> {
     });
     let after_restart = node_memory(&mut node);
     let mib = |figure: &str, value: f64| Figure::new('d', figure, value, "MiB").aim(MEMORY_AIM);
+    tasks.read_all(&node);
+    let pages = crate::pages::measure('d', &cluster, &PAGES);
     node.stop(Signal::TERM);
     let mut figures = vec![
-        crate::pages::measure(
-            'd',
-            &cluster,
-            &["/", "/secrets", "/search?q=nothing", "/secrets/s0-0"],
-        ),
+        pages,
         mib("manager's memory (RSS)", manager.rss)
             .with("PSS", manager.pss)
             .with("peak", manager.peak)
@@ -149,6 +159,15 @@ impl Tasks {
             took.push(start.elapsed().as_secs_f64() * 1e3);
         }
         took
+    }
+
+    /// Gives the node a read of every file to keep track of.
+    fn read_all(&self, node: &Node) {
+        for probe in &self.probes {
+            for number in 0..=self.last {
+                probe.slurp(node.path(&format!("f{number}"))).expect("a granted file");
+            }
+        }
     }
 
     /// Waits until each task can read its last file.
