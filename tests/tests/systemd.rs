@@ -285,3 +285,26 @@ fn a_unit_has_its_secrets_before_its_program_starts() {
     });
     assert_eq!(systemd.run("pgrep -x sleep").stdout, "", "systemctl stop ended the program");
 }
+
+/// Fails before it reads its secret, so that only systemd sees the exit.
+const FRAGILE: &str = "[Service]
+LoadCredential=web:/run/keyhole/credentials.sock
+ExecStart=/bin/sh -c 'test ! -e /tmp/test/ran || exit 3; read x </run/secrets/pw; touch /tmp/test/ran; exec sleep 1000'
+";
+
+#[test]
+#[ignore = "needs root"]
+fn a_failed_restart_is_reported_with_the_exit_code_of_the_unit() {
+    let test_env = TestEnv::new();
+    let systemd = Systemd::boot(&test_env, &[("fragile.service", FRAGILE)]);
+    systemd.start_manager("one\\n");
+    systemd.ok("systemctl start keyhole-node && keyhole service update web --on-rotate restart");
+    systemd.ok("systemctl start fragile");
+    systemd.wait_until("the read", "test -e /tmp/test/ran");
+
+    systemd.ok("echo two | keyhole secret rotate pw -");
+    wait::until("the exit code", || {
+        let status = systemd.run("keyhole status").stdout;
+        if status.contains("exit code 3") { Ok(()) } else { Err(status) }
+    });
+}

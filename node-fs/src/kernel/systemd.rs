@@ -46,13 +46,17 @@ impl UnitState {
             && self.text("Result") != "watchdog"
     }
 
-    /// The state as `systemctl status` shows it.
+    /// The state as `systemctl status` shows it, with the exit code if the main process has failed.
     pub fn describe(&self) -> String {
-        format!(
-            "{}, {}",
-            self.text("ActiveState"),
-            self.text(if self.is_down() { "Result" } else { "SubState" })
-        )
+        let state = self.text("ActiveState");
+        if !self.is_down() {
+            return format!("{state}, {}", self.text("SubState"));
+        }
+        let has_exited = self.number("ExecMainCode") == libc::CLD_EXITED as u64;
+        match (self.text("Result"), self.number("ExecMainStatus")) {
+            ("exit-code", code @ 1..) if has_exited => format!("{state}, exit code {code}"),
+            (result, _) => format!("{state}, {result}"),
+        }
     }
 }
 
