@@ -69,6 +69,10 @@ impl ReaderTracker {
         };
 
         let current_members = search.members(task);
+        // Outside a rollout only the health matters, and a census visits every secret of the task.
+        if secrets.is_empty() {
+            return (current_members, VersionUse::default());
+        }
         let (mut members, census) = self.take_census(task, None, search);
         let mut open_holders = open_file_holders(self, &view, task, &mut members, search);
 
