@@ -100,7 +100,7 @@ impl Browser {
     }
 
     /// Waits until the visible text contains `wanted`, and returns the whole text. Line breaks
-    /// count as spaces.
+    /// count as spaces. A preview of the page is ignored, because it lacks the states.
     #[track_caller]
     pub fn wait_for_text(&mut self, wanted: &str) -> String {
         self.wait_for_text_in("body", wanted)
@@ -109,6 +109,7 @@ impl Browser {
     /// As [`Self::wait_for_text`], in the first element that matches a CSS selector.
     #[track_caller]
     pub fn wait_for_text_in(&mut self, selector: &str, wanted: &str) -> String {
+        let selector = format!("html:not(:has(main.preview > *)) {selector}");
         let script =
             format!(r"document.querySelector({selector:?}).innerText.replace(/\s+/g, ' ')");
         wait::until(wanted, || {

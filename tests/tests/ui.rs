@@ -3,7 +3,7 @@
 
 mod states;
 
-use std::io::{Read, Write};
+use std::io::{BufRead, BufReader, Read, Write};
 use std::net::TcpStream;
 use std::path::PathBuf;
 use std::process::Command;
@@ -39,16 +39,26 @@ impl Ui {
         format!("http://{}{path}#{}", self.host, self.token)
     }
 
-    fn get(&self, path: &str, host: &str, token: &str) -> String {
+    fn request(&self, path: &str, host: &str, token: &str) -> TcpStream {
         let mut connection = TcpStream::connect(&self.host).unwrap();
         write!(
             connection,
             "GET {path} HTTP/1.0\r\nHost: {host}\r\nX-Keyhole-Token: {token}\r\n\r\n"
         )
         .unwrap();
+        connection
+    }
+
+    fn get(&self, path: &str, host: &str, token: &str) -> String {
         let mut answer = String::new();
-        connection.read_to_string(&mut answer).unwrap();
+        self.request(path, host, token).read_to_string(&mut answer).unwrap();
         answer
+    }
+
+    /// The lines of JSON that a browser receives for a page.
+    fn updates(&self, path: &str) -> impl Iterator<Item = String> {
+        let connection = self.request(&format!("/live{path}"), &self.host, &self.token);
+        BufReader::new(connection).lines().map(Result::unwrap).filter(|line| line.starts_with('{'))
     }
 }
 

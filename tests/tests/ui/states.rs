@@ -80,6 +80,29 @@ fn lists_show_the_worst_row_first_and_filter_by_label() {
     browser.wait_for_first_row("web ? 1 task unknown");
 }
 
+#[test]
+#[ignore = "needs root"]
+fn rows_appear_before_their_states_and_do_not_look_healthy() {
+    let machine = Machine::start_with(NodeOptions {
+        args: vec!["--hostname=z".to_owned()],
+        ..NodeOptions::default()
+    });
+    let _task = machine.web("one");
+    let ui = Ui::for_cluster(&machine.cluster);
+    for path in ["/secrets", "/services", "/search?q=w", "/services/web", "/nodes/z"] {
+        let mut updates = ui.updates(path);
+        let preview = updates.next().unwrap();
+        for text in [r#""preview":true"#, "/services/web", "checking"] {
+            assert!(preview.contains(text), "{text} in {preview}");
+        }
+        assert!(!preview.contains("healthy"), "{preview}");
+        let page = updates.next().unwrap();
+        assert!(page.contains(r#""preview":false"#) && !page.contains("checking"), "{page}");
+    }
+    // Without its problems, the overview would say that nothing needs attention.
+    assert!(ui.updates("/").next().unwrap().contains(r#""preview":false"#));
+}
+
 /// Stops only when the test allows it, and crashes with the value `bad`.
 const APP: &str = r#"trap 'until rm /tmp/test/go; do sleep 0.1; done 2>/dev/null; exit 0' TERM
 read -r value </run/secrets/pw; [ $value != bad ] || exit 3; sleep 999 & wait"#;

@@ -95,6 +95,11 @@ pub(super) fn badge(tone: Tone, text: impl Into<String>) -> Badge {
     Badge { tone, text: text.into() }
 }
 
+/// Stands in for a state until the nodes have reported it.
+pub(super) fn checking() -> Badge {
+    badge(Tone::Plain, "checking")
+}
+
 impl Render for Badge {
     fn render(&self) -> Markup {
         let (class, sign) = match self.tone {

@@ -27,16 +27,37 @@ pub(super) struct Cache {
     problems: Mutex<Option<(Problems, Instant)>>,
 }
 
+/// Whether a render waits for the nodes. A page that is still empty does not: it appears at once as
+/// a *preview*, and the next render adds the states.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub(super) enum Polls {
+    Awaited,
+    Deferrable,
+    /// A poll was skipped, so this render is a preview.
+    Deferred,
+}
+
 pub(super) struct PageContext<'a> {
     pub(super) manager: ManagerClient,
     pub(super) query: &'a Query,
     pub(super) now: u64,
-    /// Whether the page is still empty, so that somebody waits for it.
-    pub(super) is_loading: bool,
+    pub(super) polls: Polls,
     pub(super) cache: &'a Cache,
 }
 
 impl PageContext<'_> {
+    pub(super) fn is_preview(&self) -> bool {
+        self.polls == Polls::Deferred
+    }
+
+    /// Makes this render a preview if it may be one, and returns whether it is.
+    pub(super) fn try_defer(&mut self) -> bool {
+        if self.polls == Polls::Deferrable {
+            self.polls = Polls::Deferred;
+        }
+        self.is_preview()
+    }
+
     /// Queries the audit log. Returns `None` if the role may not do that.
     /// A denial is cached, because each one is audited.
     pub(super) async fn audit(
@@ -59,6 +80,9 @@ impl PageContext<'_> {
         if let Some(problems) = self.cached_problems().await {
             return Ok(problems);
         }
+        if self.try_defer() {
+            return Ok(Problems::default());
+        }
         let started = Instant::now();
         let request = v1::ListProblemsRequest { skip_unused: true };
         let problems: Problems =
@@ -67,15 +91,6 @@ impl PageContext<'_> {
             (started.elapsed() * PAUSE_FACTOR).clamp(PROBLEMS_LIFETIME, 5 * PROBLEMS_LIFETIME);
         *self.cache.problems.lock().await = Some((problems.clone(), Instant::now() + lifetime));
         Ok(problems)
-    }
-
-    /// As [`Self::problems`], but the page of one object does not wait for all nodes while it loads.
-    pub(super) async fn problems_once_loaded(&mut self) -> Result<Problems, Failure> {
-        if self.is_loading {
-            Ok(self.cached_problems().await.unwrap_or_default())
-        } else {
-            self.problems().await
-        }
     }
 
     async fn cached_problems(&self) -> Option<Problems> {
@@ -88,7 +103,7 @@ impl PageContext<'_> {
         &mut self,
         secrets: Vec<String>,
     ) -> Result<Vec<v1::SecretDelivery>, Failure> {
-        if secrets.is_empty() {
+        if secrets.is_empty() || self.try_defer() {
             return Ok(Vec::new());
         }
         match self.manager.api.secret_statuses(v1::SecretStatusesRequest { secrets }).await {
@@ -98,6 +113,7 @@ impl PageContext<'_> {
         }
     }
 
+    /// Never deferred, because the page must not advise a reload after a failed rollout.
     pub(super) async fn rollouts_of_secret(
         &mut self,
         id: &str,
@@ -113,6 +129,9 @@ impl PageContext<'_> {
         &mut self,
         ids: Vec<String>,
     ) -> Result<Vec<v1::RolloutInfo>, Failure> {
+        if self.try_defer() {
+            return Ok(Vec::new());
+        }
         self.rollouts(v1::RolloutStatusRequest { services: ids, ..Default::default() }).await
     }
 

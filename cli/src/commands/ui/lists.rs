@@ -12,8 +12,8 @@ use keyhole_terminal::render::listing::truncate_id;
 use maud::{Markup, html};
 
 use super::components::{
-    Badge, Page, Tone, ago, badge, command, expiry, keyed, labels, link, links, node_link,
-    node_state, table, text,
+    Badge, Page, Tone, ago, badge, checking, command, expiry, keyed, labels, link, links,
+    node_link, node_state, table, text,
 };
 use super::context::PageContext;
 use super::problems::{affected, concerning, has_kind, problem_badge};
@@ -157,6 +157,7 @@ async fn secret_table(
     for secret in secrets {
         let delivery = match states.remove(&secret.id) {
             Some(state) => state,
+            None if ctx.is_preview() => checking(),
             None if may_be_granted(secret) => badge(Tone::Plain, "not checked"),
             None => badge(Tone::Plain, "not granted"),
         };
@@ -192,7 +193,11 @@ async fn service_table(
     let mut rows = Vec::new();
     for service in services {
         let report = reports.iter().find(|report| report.service == service.name);
-        let health = report.map_or_else(|| badge(Tone::Plain, "not checked"), service_health);
+        let health = match report {
+            Some(report) => service_health(report),
+            None if ctx.is_preview() => checking(),
+            None => badge(Tone::Plain, "not checked"),
+        };
         let (tone, state) =
             state_cell(&health, &concerning(&problems, ObjectKind::Service, &service.name));
         let mut own_labels =

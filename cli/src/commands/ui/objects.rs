@@ -21,7 +21,7 @@ pub(super) async fn service(name: &str, ctx: &mut PageContext<'_>) -> Result<Pag
         ctx.manager.api.service_tasks(object_request(&service.id)).await?.into_inner().tasks;
     let secrets = secret_names(&service);
     let health = ctx.health_of_services(vec![service.id]).await?;
-    let problems = ctx.problems_once_loaded().await?;
+    let problems = ctx.problems().await?;
     let mut spec = service.spec.unwrap_or_default();
     let on_rotate = spec.labels.remove(OnRotate::LABEL);
     let facts = html! {

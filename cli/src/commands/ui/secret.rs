@@ -60,7 +60,7 @@ pub(super) async fn page(name: &str, ctx: &mut PageContext<'_>) -> Result<Page, 
             .then_with(|| natural::compare(&a.hostname, &b.hostname))
     });
     let rollouts = ctx.rollouts_of_secret(&secret.id).await?;
-    let problems = ctx.problems_once_loaded().await?;
+    let problems = ctx.problems().await?;
     let facts = html! {
         p.quiet { "Version " (status.current) @if !secret.origin.is_empty() { ", from " (secret.origin) } @if secret.is_result { ", rendered from a template" } }
         p { (labels(ObjectKind::Secret, &secret.labels)) }

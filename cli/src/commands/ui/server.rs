@@ -25,7 +25,7 @@ use tokio::time::{Instant, sleep, timeout};
 use tonic::Code;
 
 use super::components::{Page, frame};
-use super::context::{Cache, PAUSE_FACTOR, PageContext};
+use super::context::{Cache, PAUSE_FACTOR, PageContext, Polls};
 use super::route::{ObjectKind, Query, Route};
 use super::{history, lists, objects, overview, secret};
 
@@ -60,6 +60,7 @@ struct LivePage {
     route: Route,
     query: Query,
     manager: Option<ManagerClient>,
+    polls: Polls,
     pause: Duration,
     last_latency: Duration,
 }
@@ -171,7 +172,6 @@ impl Site {
         action: impl AsyncFnOnce(&mut PageContext<'_>) -> Result<T, Failure>,
     ) -> Result<T, Failure> {
         let work = async {
-            let is_loading = manager.is_none();
             let client = match manager.take() {
                 Some(client) => client,
                 None => ManagerClient::connect(&self.global).await?,
@@ -180,7 +180,7 @@ impl Site {
                 manager: client,
                 query,
                 now: time::now(),
-                is_loading,
+                polls: Polls::Awaited,
                 cache: &self.cache,
             };
             let answer = action(&mut request).await?;
@@ -199,6 +199,7 @@ impl Site {
             route,
             query,
             manager: None,
+            polls: Polls::Deferrable,
             pause: Duration::ZERO,
             last_latency: INITIAL_LATENCY,
         };
@@ -210,12 +211,25 @@ impl Site {
 }
 
 impl LivePage {
-    /// Renders the page as a line of JSON, in which `within` says when the next line is due.
     async fn next_update(&mut self) -> String {
         sleep(self.pause).await;
         let started = Instant::now();
+        let polls = std::mem::replace(&mut self.polls, Polls::Awaited);
         let Self { site, route, query, manager, .. } = self;
-        let page = site.with_context(manager, query, async |ctx| render(route, ctx).await).await;
+        let rendered = site
+            .with_context(manager, query, async |ctx| {
+                ctx.polls = polls;
+                Ok((render(route, ctx).await?, ctx.polls))
+            })
+            .await;
+        let page = match rendered {
+            // The pause is still zero, so the complete page follows at once.
+            Ok((preview, Polls::Deferred)) => {
+                return update_line(preview, Polls::Deferred, started.elapsed());
+            }
+            rendered => rendered.map(|(page, _)| page),
+        };
+
         let latency = started.elapsed();
         // A single slow response may come from a stalled manager, and must not slow the page down.
         let took = latency.min(self.last_latency);
@@ -229,12 +243,20 @@ impl LivePage {
             (Ok(_), Route::Object(ObjectKind::Secret, _)) => SECRET_INTERVAL.max(took / 2),
             _ => PAGE_INTERVAL.max(took * PAUSE_FACTOR),
         };
-        let Page { title, sections } = page.unwrap_or_else(|failure| error_page(&failure));
-        let html = Vec::from_iter(sections.into_iter().map(Markup::into_string));
-        let within = (self.pause + took).as_millis();
-        let line = serde_json::json!({"title": title, "sections": html, "within": within});
-        format!("{line}\n")
+        let page = page.unwrap_or_else(|failure| error_page(&failure));
+        update_line(page, Polls::Awaited, self.pause + took)
     }
+}
+
+/// Encodes a page as a line of JSON. `within` says when the next line is due.
+fn update_line(page: Page, polls: Polls, within: Duration) -> String {
+    let line = serde_json::json!({
+        "title": page.title,
+        "sections": Vec::from_iter(page.sections.into_iter().map(Markup::into_string)),
+        "preview": polls == Polls::Deferred,
+        "within": within.as_millis(),
+    });
+    format!("{line}\n")
 }
 
 async fn render(route: &Route, ctx: &mut PageContext<'_>) -> Result<Page, Failure> {

@@ -10,7 +10,9 @@ use keyhole_terminal::render::listing::truncate_id;
 use maud::{Markup, html};
 use tonic::Code;
 
-use super::components::{Badge, MAX_ROWS, Tone, ago, badge, keyed, link, node_link, table, text};
+use super::components::{
+    Badge, MAX_ROWS, Tone, ago, badge, checking, keyed, link, node_link, table, text,
+};
 use super::context::PageContext;
 use super::rollouts::replica_badge;
 use super::route::ObjectKind;
@@ -56,7 +58,7 @@ pub(super) async fn task_section(
     rows.sort_by_cached_key(|row| {
         (row.state().tone.rank(), row.task.ended_at != 0, Reverse(row.task.claimed_at))
     });
-    let rows = rows.iter().map(|row| row.cells(ctx.now));
+    let rows = rows.iter().map(|row| row.cells(ctx));
     Ok(html! {
         h2 { "Tasks" }
         (table(["Task", "State", "Uses", "Service", "Node", "Started"], rows, &text("No tasks in your scope.")))
@@ -74,7 +76,7 @@ pub(super) async fn granted_secrets(
     ctx: &mut PageContext<'_>,
 ) -> Result<BTreeSet<String>, Failure> {
     let mut secrets = BTreeSet::new();
-    if running_count(tasks) > MAX_ROWS {
+    if running_count(tasks) > MAX_ROWS || ctx.try_defer() {
         return Ok(secrets);
     }
     for id in running_services(tasks) {
@@ -160,16 +162,17 @@ impl TaskRow<'_> {
             .map(str::to_owned)
     }
 
-    fn cells(&self, now: u64) -> [Markup; 6] {
+    fn cells(&self, ctx: &PageContext<'_>) -> [Markup; 6] {
         let task = self.task;
+        let state = if ctx.is_preview() { checking() } else { self.state() };
         let detail = self.replicas.iter().find_map(|replica| replica.detail.as_ref());
         [
             keyed(&task.id, task_name(&task.id, self.name().as_deref())),
-            html! { (self.state()) div.quiet { bdi { (detail.unwrap_or(&task.reason)) } } },
+            html! { (state) div.quiet { bdi { (detail.unwrap_or(&task.reason)) } } },
             html! { @for (secret, entry) in &self.secrets { div { (link(ObjectKind::Secret, secret)) ": " (used_versions(entry)) } } },
             link(ObjectKind::Service, &task.service_name),
             node_link(&task.node_id, &task.node_hostname),
-            ago(task.claimed_at, now),
+            ago(task.claimed_at, ctx.now),
         ]
     }
 }

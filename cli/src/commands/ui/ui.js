@@ -32,7 +32,10 @@ function markStale(reason) {
   clearTimer ??= setTimeout(() => main.replaceChildren(), CLEAR_DELAY);
 }
 
-function show({ title, sections, within }) {
+function show({ title, sections, preview, within }) {
+  // After a return to this tab, a preview would move the rows and lose the selection.
+  if (preview && main.hasChildNodes()) return;
+  main.classList.toggle('preview', preview);
   document.title = `${title} · Keyhole`;
   const page = document.createElement('template');
   page.innerHTML = sections.map((html) => `<section>${html}</section>`).join('');
