@@ -134,6 +134,8 @@ async fn the_status_of_several_secrets_matches_single_requests_within_the_scope(
     let counts: Vec<_> =
         statuses.iter().map(|status| (&*status.name, status.tasks.len(), status.hidden)).collect();
     assert_eq!(counts, [("web-b", 0, 1), ("web-a", 1, 0)]);
+    let lines = manager.audit_lines();
+    assert!(lines.iter().any(|line| line["refused"]["why"] == "secret db_1 not found"));
     for status in statuses {
         let single = ann.secret_status(object(&status.id)).await.unwrap().into_inner();
         assert_eq!(status.tasks, single.tasks);

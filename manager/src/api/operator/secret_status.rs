@@ -15,7 +15,7 @@ use keyhole_proto::v1::{self, idle_holder};
 use keyhole_state::{LookupIntent, Rejection, ScopedState, Secret, State, Task};
 use tonic::Status;
 
-use super::canaries;
+use super::{audit_scoped_not_found, canaries};
 use crate::authz::{Authorized, act};
 use crate::codec::revision_out;
 use crate::manager::Manager;
@@ -50,9 +50,13 @@ pub(super) async fn secret_statuses(
     if request.secrets.len() > MAX_SECRETS {
         return Err(invalid(format!("too many secrets; request at most {MAX_SECRETS} at a time")));
     }
-    let ids: Vec<_> = manager.read_scoped(by, |scoped| {
-        request.secrets.iter().filter_map(|text| find_id(scoped, text).ok()).collect()
-    });
+    let mut ids = Vec::new();
+    for text in &request.secrets {
+        match manager.read_scoped(by, |scoped| find_id(scoped, text)) {
+            Ok(id) => ids.push(id),
+            Err(rejection) => audit_scoped_not_found(manager, by, &rejected(&rejection)),
+        }
+    }
     Ok(v1::SecretDeliveryList { deliveries: gather(manager, by, &ids).await })
 }
 
