@@ -100,7 +100,7 @@ impl Browser {
     }
 
     /// Waits until the visible text contains `wanted`, and returns the whole text. Line breaks
-    /// count as spaces. A preview of the page is ignored, because it lacks the states.
+    /// count as spaces. A preview of the page is ignored, because its states are missing.
     #[track_caller]
     pub fn wait_for_text(&mut self, wanted: &str) -> String {
         self.wait_for_text_in("body", wanted)
