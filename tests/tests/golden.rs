@@ -20,11 +20,12 @@ use prost::Message;
 use tempfile::TempDir;
 
 /// The releases with a set.
-const RELEASES: [&str; 4] = ["3df7d90", "aeb4bae", "1c621bf", "2a1432cf"];
+const RELEASES: [&str; 5] = ["3df7d90", "aeb4bae", "1c621bf", "2a1432cf", "90f188b7"];
 /// The index of the first release in [`RELEASES`] whose stores have format 2.
 const FIRST_OF_FORMAT_2: usize = 2;
 /// The sets of the releases, and of the last commit whose stores had format 1.
-const SETS: [&str; 5] = [RELEASES[0], "4f0666a", RELEASES[1], RELEASES[2], RELEASES[3]];
+const SETS: [&str; 6] =
+    [RELEASES[0], "4f0666a", RELEASES[1], RELEASES[2], RELEASES[3], RELEASES[4]];
 
 fn golden() -> PathBuf {
     Path::new(env!("CARGO_MANIFEST_DIR")).join("golden")
@@ -83,6 +84,12 @@ fn all_data_of_1c621bf_opens() {
 #[ignore = "needs root"]
 fn all_data_of_2a1432cf_opens() {
     assert_opens("2a1432cf");
+}
+
+#[test]
+#[ignore = "needs root"]
+fn all_data_of_90f188b7_opens() {
+    assert_opens("90f188b7");
 }
 
 /// Only the rotator asks for this file, and only about a credential that it wants to revoke.
@@ -156,7 +163,16 @@ fn format_2_logs_replay_to_the_same_rows_as_in_their_release() {
 /// difference would look like a forged line, after an upgrade and after going back.
 #[test]
 fn below_level_3_each_command_has_the_audit_line_of_2a1432cf() {
-    let directory = unpack("2a1432cf");
+    assert_same_audit_lines("2a1432cf");
+}
+
+#[test]
+fn at_level_3_each_command_has_the_audit_line_of_90f188b7() {
+    assert_same_audit_lines("90f188b7");
+}
+
+fn assert_same_audit_lines(release: &str) {
+    let directory = unpack(release);
     let data = directory.path().join("early");
     let kek = Kek::open(&data.join("kek")).unwrap();
     let store = Store::open(&data, &kek, Box::new(|_| ()), &|_, _| Ok(())).unwrap();

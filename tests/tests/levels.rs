@@ -33,8 +33,8 @@ fn raising_the_level_enables_new_features_for_running_tasks() {
     let hidden = ["service", "update", "app", "--secret-add", "source=pw,target=conf/.env"];
     let refused = cluster.refused(hidden);
     assert!(refused.contains("run 'keyhole cluster update --level 1'"), "{refused}");
-    let refused = cluster.refused(["cluster", "update", "--level", "4"]);
-    assert!(refused.contains("which supports levels up to 3"), "{refused}");
+    let refused = cluster.refused(["cluster", "update", "--level", "5"]);
+    assert!(refused.contains("which supports levels up to 4"), "{refused}");
     assert_eq!(level(), "0\n");
     cluster.ok(["cluster", "update", "--level", "1"]);
     assert_eq!(level(), "1\n");

@@ -100,7 +100,7 @@ pub(crate) enum ClusterCommand {
         keyhole cluster update --unconstrained deny\n  \
         keyhole cluster update --quota 2GiB --cert-expiry 12h\n  \
         keyhole cluster update --autolock=true      # managers start locked\n  \
-        keyhole cluster update --level 3            # after an upgrade of all managers")]
+        keyhole cluster update --level 4            # after an upgrade of all managers")]
     Update(ClusterUpdateArgs),
     /// Back up the running cluster to one encrypted file
     #[command(after_help = "Examples:\n  \
