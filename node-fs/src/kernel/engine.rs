@@ -95,9 +95,11 @@ impl Container {
         self.label("com.docker.swarm.task.id").is_some()
     }
 
-    /// Whether it comes from `run --rm` or `compose run`.
+    /// Whether it comes from `run --rm`, `compose run` or a Compose hook.
     pub fn is_one_off(&self) -> bool {
-        self.host_config.auto_remove || self.label("com.docker.compose.oneoff") == Some("True")
+        self.host_config.auto_remove
+            || self.label("com.docker.compose.oneoff") == Some("True")
+            || self.label("com.docker.compose.hook").is_some()
     }
 
     /// Whether its restart policy starts it again after any exit.
@@ -125,6 +127,11 @@ impl Container {
     fn label(&self, key: &str) -> Option<&str> {
         self.config.labels.as_ref()?.get(key).map(String::as_str)
     }
+}
+
+/// Whether `socket` serves Docker's API.
+pub fn answers_ping(socket: &Path) -> bool {
+    call(socket, "GET /_ping", INSPECT_TIMEOUT).is_ok_and(|body| body == "OK")
 }
 
 /// Whether the engine has signalled a container shortly before its exit, as `docker stop` does.
