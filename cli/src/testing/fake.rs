@@ -229,6 +229,7 @@ fn changed(name: &str, version: u64) -> SecretChanged {
         expires_at: 0,
         warnings: Vec::new(),
         results: Vec::new(),
+        causes_restarts: false,
     }
 }
 

@@ -31,6 +31,8 @@ pub const WATCH_PERIOD: Duration = Duration::from_secs(600);
 const RECOVERY_PERIOD: Duration = Duration::from_secs(60);
 /// A rollout pauses if one step takes longer.
 const PROGRESS_TIMEOUT: Duration = Duration::from_secs(300);
+/// Health is often unknown for a moment, as while a unit reloads. After this long, that is reported.
+const UNKNOWN_HEALTH_GRACE: Duration = Duration::from_secs(10);
 
 /// The status of the latest change.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -59,8 +61,6 @@ pub struct Assessment {
     pub healthy: usize,
     /// How many replicas have yet to be restarted.
     pub outdated: usize,
-    /// The outdated replicas that are not restarted, because nothing would start them again.
-    pub unrestartable: Vec<ReplicaRef>,
 }
 
 /// The inputs of one assessment.
@@ -92,7 +92,6 @@ pub fn assess(
         None => inputs.advance(&faults, &mut progress),
     };
 
-    let not_restartable = inputs.outdated().filter(|replica| !inputs.is_restartable(&replica.id));
     Assessment {
         is_finished: inputs.is_finished(&phase, &progress),
         healthy: observed
@@ -101,7 +100,6 @@ pub fn assess(
             .filter(|replica| inputs.has_change(replica) && inputs.unproven(replica).is_none())
             .count(),
         outdated: inputs.pending_restarts().count(),
-        unrestartable: not_restartable.map(|replica| replica.id.clone()).collect(),
         progress,
         phase,
     }
@@ -149,6 +147,13 @@ impl<'a> Inputs<'a> {
     /// The replicas that this rollout still has to restart.
     fn pending_restarts(self) -> impl Iterator<Item = &'a Replica> {
         self.outdated().filter(move |replica| self.is_restartable(&replica.id))
+    }
+
+    /// Whether a replica cannot be restarted: nothing would start it again, or its state is unknown.
+    fn cannot_restart(self, replica: &Replica) -> bool {
+        let stays_unknown = replica.health == Health::Unknown
+            && elapsed(replica.health_since, replica.observed_at) > UNKNOWN_HEALTH_GRACE;
+        stays_unknown || !self.is_restartable(&replica.id)
     }
 
     /// Whether a replica is meant to keep running, and something can start it again.

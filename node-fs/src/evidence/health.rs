@@ -154,6 +154,10 @@ impl HealthMonitor {
         // In this order, so that a process that exits meanwhile is in at least one of the lists.
         let mut all_exits =
             sources.crash_watcher.exits.recent(|service| requests.contains_key(service));
+        // A state from before an exit would make a deliberate stop look like a crash.
+        if all_exits.iter().any(|exit| exit.at.0 >= observed_at) {
+            platforms.forget_states();
+        }
         for (service, request) in requests {
             let replicas = all_replicas.remove(service).unwrap_or_default();
             let mut exits: Vec<_> =

@@ -65,19 +65,20 @@ fn from_cgroup(registered: &RegisteredCgroup, path: &CgroupPath) -> Option<Workl
     }
 }
 
-/// The id is in the path, whatever the engine's cgroup driver and `--cgroup-parent` are.
+/// The id is in the path, whatever the engine's cgroup driver and `--cgroup-parent` are. Returns
+/// `None` for the container of another engine, such as `nerdctl-ID.scope`.
 fn container(cgroup: &str) -> Option<Workload> {
-    cgroup.split('/').find_map(|component| {
-        let id = component
-            .split(|c: char| !c.is_ascii_hexdigit())
-            .find(|hex| hex.len() == CONTAINER_ID_LEN)?
-            .to_owned();
-        Some(if component.starts_with("libpod-") {
-            Workload::Podman(id)
-        } else {
-            Workload::Docker(id)
-        })
-    })
+    let (component, id) = cgroup.split('/').find_map(|component| {
+        let mut numbers = component.split(|c: char| !c.is_ascii_hexdigit());
+        Some((component, numbers.find(|hex| hex.len() == CONTAINER_ID_LEN)?))
+    })?;
+    if component.starts_with("libpod-") {
+        Some(Workload::Podman(id.to_owned()))
+    } else if component == id || component.starts_with("docker-") {
+        Some(Workload::Docker(id.to_owned()))
+    } else {
+        None
+    }
 }
 
 #[cfg(test)]
@@ -91,5 +92,12 @@ mod tests {
         assert_eq!(container(&nested), Some(Workload::Docker(own.clone())));
         let quadlet = format!("/system.slice/web.service/libpod-payload-{own}");
         assert_eq!(container(&quadlet), Some(Workload::Podman(own)));
+    }
+
+    #[test]
+    fn the_container_of_another_engine_is_not_dockers() {
+        let id = "a".repeat(CONTAINER_ID_LEN);
+        assert_eq!(container(&format!("/custom/{id}")), Some(Workload::Docker(id.clone())));
+        assert_eq!(container(&format!("/system.slice/nerdctl-{id}.scope/docker/{id}")), None);
     }
 }

@@ -17,7 +17,10 @@ pub(in crate::commands) fn next_steps(
     rollouts: &[v1::RolloutInfo],
 ) -> Vec<String> {
     let Some(failed) = rollouts.iter().find(|rollout| rollout.phase() == Phase::Failed) else {
-        return lines(secret);
+        let skipped = rollouts.iter().filter_map(|rollout| {
+            Some(format!("{}: {}", rollout.service, rollout.restart_warning.as_ref()?))
+        });
+        return skipped.chain(lines(secret)).collect();
     };
     let service =
         if failed.service.is_empty() { "a service outside your scope" } else { &failed.service };
@@ -42,7 +45,7 @@ pub(super) fn lines(secret: &v1::SecretDelivery) -> Vec<String> {
     // A restart by hand would take down the replicas that a paused rollout protects.
     if !task.is_revoked && task.on_rotate.parse().is_ok_and(OnRotate::is_restart) {
         return vec![format!(
-            "Keyhole restarts the tasks of {service}, except jobs. Check 'keyhole status' before \
+            "Keyhole restarts the tasks of {service} where it can. Check 'keyhole status' before \
              you restart a task yourself."
         )];
     }

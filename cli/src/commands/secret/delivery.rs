@@ -5,6 +5,7 @@ use std::time::Duration;
 
 use clap::Args;
 use keyhole_client::manager::ManagerClient;
+use keyhole_client::secrets::rollouts;
 use keyhole_proto::v1;
 use keyhole_terminal::console::Console;
 use keyhole_terminal::failure::Failure;
@@ -93,6 +94,10 @@ impl WaitOptions {
         console: &mut Console,
         changed: &[v1::SecretChanged],
     ) -> Result<(), Failure> {
+        // `--wait=read` reports these tasks at its end.
+        if self.wait != Some(WaitFor::Read) && changed.iter().any(|secret| secret.causes_restarts) {
+            warn_of_skipped_restarts(manager, console, changed).await;
+        }
         let is_resumed = false;
         self.run_for_secrets(manager, console, changed, is_resumed).await
     }
@@ -187,6 +192,27 @@ impl WaitOptions {
             });
         }
         Ok(())
+    }
+}
+
+/// Warns of tasks that Keyhole cannot restart. The change is saved, so an error is only a warning.
+async fn warn_of_skipped_restarts(
+    manager: &mut ManagerClient,
+    console: &mut Console,
+    changed: &[v1::SecretChanged],
+) {
+    match rollouts(manager, changed).await {
+        Ok(list) => {
+            for rollout in list.into_inner().rollouts {
+                if let Some(warning) = rollout.restart_warning {
+                    console.warn(&format!("{}: {warning}", rollout.service));
+                }
+            }
+        }
+        Err(status) => console.warn(&format!(
+            "cannot check whether all tasks can be restarted: {}; see 'keyhole status'",
+            Failure::from(status)
+        )),
     }
 }
 

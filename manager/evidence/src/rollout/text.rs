@@ -9,7 +9,7 @@ use keyhole_state::{
     Service, ServiceFailure, Task,
 };
 
-use super::{Assessment, ExitStatus, Inputs, Observation, Phase, assess};
+use super::{Assessment, ExitStatus, Health, Inputs, Observation, Phase, Replica, assess};
 use crate::projects::{NO_CONTAINER, is_in_project};
 
 const NO_POD_RIGHTS: &str = "the managers may not read or evict its pods, so pods restart in place, without regard to disruption budgets; upgrade the Helm chart";
@@ -108,7 +108,7 @@ impl<'a> Report<'a> {
     pub fn notes(&self) -> Vec<String> {
         let Inputs { state, service, observed, .. } = self.inputs;
         let mut notes = Vec::new();
-        if let Some(replica) = self.assessment.unrestartable.first() {
+        if let Some(replica) = self.unrestartable().next() {
             notes.push(self.explain_not_restarted(replica));
         }
         let offline = observed
@@ -133,6 +133,25 @@ impl<'a> Report<'a> {
         notes
     }
 
+    /// Why a replica will not be restarted for the latest change. Unlike [`Self::notes`], this also
+    /// covers a replica whose node is still receiving the change.
+    pub fn restart_warning(&self) -> Option<String> {
+        let Inputs { service, rollout, observed, .. } = self.inputs;
+        if !service.spec.is_paced() {
+            return None;
+        }
+        let replica = observed.replicas.iter().find(|replica| {
+            let awaits_change =
+                replica.has_read && replica.receipt.revision < rollout.change.revision;
+            (replica.is_outdated || awaits_change) && self.inputs.cannot_restart(replica)
+        })?;
+        Some(self.explain_not_restarted(replica))
+    }
+
+    fn unrestartable(&self) -> impl Iterator<Item = &'a Replica> {
+        self.inputs.outdated().filter(|replica| self.inputs.cannot_restart(replica))
+    }
+
     /// Why a canary does not count as healthy. `None` if it does.
     pub fn canary_finding(&self, canary: &Task) -> Option<(FindingKind, String)> {
         let mut replicas = self.inputs.replicas_of(canary.id).peekable();
@@ -151,7 +170,7 @@ impl<'a> Report<'a> {
     /// The lines for `keyhole status`.
     pub fn problems(&self) -> Vec<Problem> {
         let Inputs { service, rollout, observed, .. } = self.inputs;
-        let Assessment { progress, phase, unrestartable, .. } = &self.assessment;
+        let Assessment { progress, phase, .. } = &self.assessment;
         let line = |kind, text: String, command| Problem {
             at: rollout.change.at,
             names: self
@@ -176,7 +195,7 @@ impl<'a> Report<'a> {
             problems.push(line(ProblemKind::Rollout, summary, command));
         }
         if let Some(replica) =
-            unrestartable.iter().find(|replica| replica.platform == Platform::Process)
+            self.unrestartable().find(|replica| replica.id.platform != Platform::Job)
         {
             problems.push(line(
                 ProblemKind::Restart,
@@ -239,6 +258,12 @@ impl<'a> Report<'a> {
                 format!("keyhole service update --on-rotate {action} {name}"),
             );
         }
+        // A replica that has not got the change is no evidence against the change.
+        if self.is_unknown(finding)
+            && self.inputs.outdated().any(|replica| replica.id == finding.replica)
+        {
+            return ("fix that cause; to list the tasks", self.ps_command());
+        }
         let rollback_targets = self.secrets(change).filter_map(|(secret, previous)| {
             Some((&secret.name, self.inputs.state.check_rollback(secret.id, Some(previous?)).ok()?))
         });
@@ -278,6 +303,15 @@ impl<'a> Report<'a> {
             .filter_map(|changed| Some((self.viewer.secret(changed.id)?, changed.previous)))
     }
 
+    /// Whether the finding only says that a replica's health is unknown.
+    fn is_unknown(&self, finding: &Finding) -> bool {
+        let mut replicas = self.inputs.replicas_of(finding.replica.task);
+        finding.kind == FindingKind::Unhealthy
+            && replicas.any(|replica| {
+                replica.id.run == finding.replica.run && replica.health == Health::Unknown
+            })
+    }
+
     fn describe(&self, finding: &Finding) -> String {
         let predicate = match finding.kind {
             FindingKind::UnhandledSignal => {
@@ -288,6 +322,7 @@ impl<'a> Report<'a> {
             FindingKind::RestartFailed => "failed to restart",
             FindingKind::Refused => "may not be stopped",
             FindingKind::Missing => "has no running replacement",
+            _ if self.is_unknown(finding) => "is in an unknown state",
             FindingKind::Unhealthy => "is not healthy",
             FindingKind::Unread => "has not read the new version",
             FindingKind::Stopping => "is being restarted",
@@ -300,15 +335,20 @@ impl<'a> Report<'a> {
         }
     }
 
-    fn explain_not_restarted(&self, replica: &ReplicaRef) -> String {
-        let reason = match replica.platform {
+    fn explain_not_restarted(&self, replica: &Replica) -> String {
+        let location = self.location(&replica.id);
+        if self.inputs.is_restartable(&replica.id) {
+            let reason = replica.detail.as_deref().unwrap_or("no reason was reported");
+            return format!("{location} is not restarted while its state is unknown: {reason}");
+        }
+        let reason = match replica.id.platform {
             Platform::Job => "it is a job or a one-off container",
             _ => {
                 "it is neither a systemd unit nor a container of a reachable engine, so nothing \
                  would start it again"
             }
         };
-        format!("{} is not restarted: {reason}", self.location(replica))
+        format!("{location} is not restarted: {reason}")
     }
 
     fn location(&self, replica: &ReplicaRef) -> String {

@@ -165,6 +165,26 @@ fn replicas_that_nothing_would_restart_are_skipped() {
 }
 
 #[test]
+fn a_replica_that_stays_unknown_is_reported_and_restarts_once_it_is_known() {
+    let mut world = World::new(Platform::Unit, "restart");
+    world.apps[0].unknown_since = Some(world.now);
+    world.rotate(Value::Good);
+    world.wait(5);
+    assert_eq!((world.restart_warning(), world.problem(ProblemKind::Restart)), (None, None));
+
+    world.wait(10);
+    let expected = "web.service on host1 is not restarted while its state is unknown: no answer";
+    assert_eq!(world.restart_warning().unwrap(), expected);
+    assert_eq!(world.problem(ProblemKind::Restart).unwrap().text, expected);
+    assert_eq!(world.orders.len(), 0);
+
+    world.apps[0].unknown_since = None;
+    world.wait(60);
+    assert_eq!((world.orders.len(), world.phase()), (3, Some(Phase::Healthy)));
+    assert_eq!(world.problems(), []);
+}
+
+#[test]
 fn a_failure_outlasts_the_rollback_until_the_replica_has_been_healthy_for_a_minute() {
     let mut world = World::new(Platform::Process, "signal:HUP");
     world.rotate(Value::Good);

@@ -28,6 +28,8 @@ pub(crate) struct App {
     pub(crate) receipt: Receipt,
     pub(crate) is_running: bool,
     pub(crate) is_offline: bool,
+    /// Since when its platform has not answered.
+    pub(crate) unknown_since: Option<Timestamp>,
 }
 
 pub(crate) struct World {
@@ -181,6 +183,7 @@ impl World {
             receipt: self.receipt(),
             is_running: true,
             is_offline: false,
+            unknown_since: None,
         }
     }
 
@@ -263,7 +266,7 @@ impl World {
                 (Health::Starting, 0)
             };
             if app.is_running {
-                observed.replicas.push(Replica {
+                let mut replica = Replica {
                     id: app.id.clone(),
                     started_at: app.receipt.at,
                     observed_at: self.now,
@@ -274,7 +277,13 @@ impl World {
                     receipt: app.receipt,
                     is_outdated: app.version != self.current(),
                     has_read: app.version == self.current(),
-                });
+                };
+                if let Some(since) = app.unknown_since {
+                    replica.health = Health::Unknown;
+                    replica.health_since = since;
+                    replica.detail = Some("no answer".to_owned());
+                }
+                observed.replicas.push(replica);
             }
         }
         if let Some(receipt) = self.failed_check {
@@ -308,6 +317,10 @@ impl World {
         let mut statuses = replica_statuses(&self.state, service, rollout, &self.observe());
         statuses.sort_by_key(|status| status.id.node);
         statuses.into_iter().map(|status| status.state).collect()
+    }
+
+    pub(crate) fn restart_warning(&self) -> Option<String> {
+        self.report(|report| report.restart_warning())?
     }
 
     pub(crate) fn problems(&self) -> Vec<Problem> {

@@ -9,6 +9,7 @@ use keyhole_secmem::SecretBytes;
 use keyhole_state::{Outcome, ScopedState};
 use tonic::Status;
 
+use super::rollouts::causes_restarts;
 use crate::authz::{Action, Authorized};
 use crate::certificates::has_unreadable_certificate;
 use crate::codec::revision_out;
@@ -96,6 +97,7 @@ pub(super) fn secrets_changed<A: Action>(
                     expires_at: secret.map_or(0, |secret| {
                         VersionExpiries::from_secret(secret).proto_expires_at(*version)
                     }),
+                    causes_restarts: causes_restarts(state, *id),
                     ..Default::default()
                 }
             })

@@ -68,6 +68,13 @@ fn affected_services(state: &State, carriers: &BTreeSet<SecretId>) -> Vec<Servic
     affected.map(|rollout| rollout.service).collect()
 }
 
+/// Whether a rollout restarts tasks for this secret or its results.
+pub(super) fn causes_restarts(state: &State, secret: SecretId) -> bool {
+    let mut services =
+        state.secret_and_results(secret).flat_map(|carrier| state.users_of(carrier.id));
+    services.any(|service| service.spec.is_paced() && state.rollouts().contains_key(&service.id))
+}
+
 /// Whether all services that have got a new version of the secret are known to be healthy.
 pub(super) async fn are_healthy<A: OperatorAction>(
     manager: &Manager,
@@ -129,6 +136,7 @@ fn info(scoped: ScopedState<'_>, observed: &ObservedRollout) -> Option<v1::Rollo
         summary: report.summary(),
         advice: report.advice(),
         notes: report.notes(),
+        restart_warning: report.restart_warning(),
         canary_doubts: doubts.collect(),
         is_paused: report.assessment.progress.pause.is_some(),
         ..info

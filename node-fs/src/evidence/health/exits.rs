@@ -70,8 +70,12 @@ fn classify(exit: &mut Exit, running: &[&Replica], platforms: &mut Platforms) ->
             }
         }
         // Without its name, no successor could be recognised.
-        WorkloadState::Unresponsive => {
+        WorkloadState::Unresponsive(_) => {
             is_final = false;
+            status.platform = Platform::Job;
+        }
+        // As after `docker run --rm`.
+        WorkloadState::Removed if status.platform == Platform::Container => {
             status.platform = Platform::Job;
         }
         WorkloadState::Removed | WorkloadState::NoPlatform => {}

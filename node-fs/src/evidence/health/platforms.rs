@@ -20,6 +20,11 @@ const PODMAN_SOCKET: &str = "/run/podman/podman.sock";
 /// This directory exists if systemd runs the machine; see sd_booted(3).
 const SYSTEMD_MARKER: &str = "/run/systemd/system";
 
+const NO_SYSTEMD_ANSWER: &str = "systemd is not responding";
+const NO_ENGINE_ANSWER: &str = "its container engine is not responding";
+const NO_DOCKER_SOCKET: &str = "the node finds no Docker engine that answers at a Unix socket";
+const NOT_IN_DOCKER: &str = "no Docker engine that the node can reach knows this container";
+
 /// A workload's state according to its platform.
 #[derive(Debug, Clone)]
 pub(super) enum WorkloadState {
@@ -27,8 +32,8 @@ pub(super) enum WorkloadState {
     Container(Box<Container>),
     /// The platform does not know the workload.
     Removed,
-    /// The platform does not answer.
-    Unresponsive,
+    /// The platform cannot be asked, for this reason.
+    Unresponsive(&'static str),
     /// There is no platform to ask.
     NoPlatform,
 }
@@ -70,10 +75,10 @@ impl WorkloadState {
         let (health, detail) = match self {
             Self::Unit(unit) => (unit_health(unit), unit.describe()),
             Self::Container(container) => container_health(container),
-            Self::Unresponsive => (
-                ReplicaHealth::Unknown,
-                "its container engine or systemd is not responding".to_owned(),
-            ),
+            Self::Unresponsive(reason) => (ReplicaHealth::Unknown, (*reason).to_owned()),
+            Self::Removed if matches!(run.workload, Workload::Docker(_)) => {
+                (ReplicaHealth::Unknown, NOT_IN_DOCKER.to_owned())
+            }
             Self::Removed | Self::NoPlatform => (ReplicaHealth::Healthy, String::new()),
         };
         RunStatus {
@@ -90,7 +95,7 @@ impl WorkloadState {
             (Self::Unit(unit), Workload::Unit(name)) if unit.is_job() => {
                 (name.clone(), Platform::Job)
             }
-            (Self::Unit(_) | Self::Unresponsive, Workload::Unit(name)) => {
+            (Self::Unit(_) | Self::Unresponsive(_), Workload::Unit(name)) => {
                 (name.clone(), Platform::Unit)
             }
             // The name identifies a replica, so it must not change when Podman's socket comes or
@@ -101,13 +106,12 @@ impl WorkloadState {
             (Self::Container(container), _) => {
                 (container.name().to_owned(), container_platform(container))
             }
-            (Self::Unresponsive, Workload::Docker(id) | Workload::Podman(id)) => {
+            (_, Workload::Docker(id)) | (Self::Unresponsive(_), Workload::Podman(id)) => {
                 (short(id), Platform::Container)
             }
             (Self::NoPlatform | Self::Removed, Workload::Podman(id)) => {
                 (short(id), Platform::Supervised)
             }
-            (Self::Removed, Workload::Docker(id)) => (short(id), Platform::Job),
             // The managers ask Kubernetes.
             (_, Workload::Pod(name)) => (name.clone(), Platform::Supervised),
             _ => (format!("{}, pid {},", run.program, run.process.pid), Platform::Process),
@@ -168,10 +172,15 @@ impl Platforms {
                 Some(Ok(states)) => {
                     states.get(*name).cloned().map_or(WorkloadState::Removed, WorkloadState::Unit)
                 }
-                Some(Err(_)) => WorkloadState::Unresponsive,
+                Some(Err(_)) => WorkloadState::Unresponsive(NO_SYSTEMD_ANSWER),
             };
             self.cache.insert(Workload::Unit((*name).to_owned()), state);
         }
+    }
+
+    /// Makes the next queries ask the platforms again.
+    pub(super) fn forget_states(&mut self) {
+        self.cache.clear();
     }
 
     pub(super) fn query(&mut self, workload: &Workload) -> WorkloadState {
@@ -230,7 +239,11 @@ impl Platforms {
     }
 
     fn inspect(&mut self, workload: &Workload, id: &str) -> WorkloadState {
-        let mut state = WorkloadState::NoPlatform;
+        // Podman works without a socket, but Docker does not.
+        let mut state = match workload {
+            Workload::Podman(_) => WorkloadState::NoPlatform,
+            _ => WorkloadState::Unresponsive(NO_DOCKER_SOCKET),
+        };
         let sockets = self.sockets(workload);
         for socket in &sockets {
             if self.hung.contains(socket) || !socket.exists() {
@@ -250,7 +263,7 @@ impl Platforms {
             }
         }
         if sockets.iter().any(|socket| self.hung.contains(socket)) {
-            WorkloadState::Unresponsive
+            WorkloadState::Unresponsive(NO_ENGINE_ANSWER)
         } else {
             state
         }

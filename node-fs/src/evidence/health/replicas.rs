@@ -212,6 +212,7 @@ impl<'a> ReplicaSearch<'a> {
                 run.workload = Workload::Process
             }
             WorkloadState::Unit(unit) if unit.is_down() => return None,
+            WorkloadState::Removed if main.exits_within(Duration::ZERO) => return None,
             _ => {}
         }
         let mut status = self.platforms.query(&run.workload).status(&run);

@@ -187,7 +187,9 @@ impl Action {
         // With `signal:TERM`, the platform restarts only what would otherwise stay down.
         let prefers_signal = only_term && !is_down;
         match state {
-            WorkloadState::Unresponsive => None,
+            WorkloadState::Unresponsive(_) => None,
+            // Nothing might start it again after a signal.
+            WorkloadState::Removed if replica?.status.platform == v1::Platform::Container => None,
             // Somebody is stopping it, perhaps an earlier worker for this order.
             WorkloadState::Unit(unit) if unit.text("ActiveState") == "deactivating" => None,
             WorkloadState::Unit(unit) if !(prefers_signal && unit.text("Restart") == "always") => {
