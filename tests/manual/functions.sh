@@ -1,6 +1,6 @@
 # Runs before each command of the manual and of its scenes.
 set -o pipefail
-export HOME=/home/reader TZ=UTC LC_ALL=C.UTF-8 PATH=/usr/local/bin:/usr/sbin:/usr/bin:$PATH
+export HOME=/home/reader TZ=UTC LC_ALL=C.UTF-8
 cd
 if [ -e /tmp/typed ]; then exec </tmp/typed; rm /tmp/typed; fi
 
@@ -11,10 +11,11 @@ has_read() { eventually "keyhole secret status $1 -f service=$2 --format '{{.Las
 certificate() { # certificate FILE NAME
     openssl req -x509 -newkey ec -pkeyopt ec_paramgen_curve:P-256 -nodes -days 3650 -subj /CN=$2 -keyout $1.key -out $1.crt
 }
+# Starts a server as its package would have done at the installation.
+start_server() { systemctl enable --now -q "$@"; }
 # Starts Docker, with Debian's busybox in place of the image of that name.
 engine() {
-    systemd-run -q -p Delegate=yes dockerd --data-root /tmp/test/docker --bridge=none --iptables=false --ip6tables=false \
-        --ip-forward=false --exec-opt native.cgroupdriver=cgroupfs
+    start_server containerd docker.socket docker
     mkdir -p image/bin && cp /bin/busybox image/bin/ls && tar -C image -cf image.tar .
-    eventually docker import image.tar busybox
+    docker import image.tar busybox
 }

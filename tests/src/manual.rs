@@ -1,5 +1,5 @@
-//! The machines of the manual. Each prompt, such as `manager-1#`, is a machine with a real systemd
-//! and Keyhole's units, which boots when it is first named.
+//! The machines of the manual. Each prompt, such as `manager-1#`, is a Debian 13 with Keyhole's
+//! package, which boots when it is first named.
 //!
 //! Invariant: a command runs as it is written. Only `| ssh HOST` and `scp` go through the test,
 //! because the machines have no SSH.
@@ -15,12 +15,6 @@ use crate::test_env::TestEnv;
 
 /// Shell functions for the setup scripts in `tests/manual`.
 const FUNCTIONS: &str = include_str!("../manual/functions.sh");
-/// Files of the package that setup scripts find in `/tmp/test`.
-const PACKAGE_FILES: [(&str, &str); 3] = [
-    ("keyhole.rules.yml", include_str!("../../packaging/prometheus/keyhole.rules.yml")),
-    ("prerm", include_str!("../../packaging/scripts/prerm")),
-    ("postrm", include_str!("../../packaging/scripts/postrm")),
-];
 
 /// Machines on one network: `manager-N` has the address 10.0.0.N, and `node-N` 10.0.0.1N.
 #[derive(Debug, Default)]
@@ -58,14 +52,6 @@ impl Machines {
         assert_eq!(output.code, 0, "{file}: {}", output.stdout);
     }
 
-    /// The last lines that Keyhole has logged on each machine.
-    pub fn logs(&self) -> String {
-        self.running
-            .values()
-            .map(|(machine, _)| machine.run("journalctl -q -n 12 -u 'keyhole-*'").stdout)
-            .collect()
-    }
-
     fn machine(&mut self, name: &str) -> &Systemd {
         if !self.running.contains_key(name) {
             self.boot(name);
@@ -82,11 +68,6 @@ impl Machines {
         let test_env = TestEnv::new();
         let machine = Systemd::boot(&test_env, &[]);
         machine.ok(&format!("hostname {name}; mkdir /home/reader"));
-        let images = include_str!("../images/databases");
-        fs::write(machine.dir().join("databases"), images).expect("the test owns the directory");
-        for (file, text) in PACKAGE_FILES {
-            fs::write(machine.dir().join(file), text).expect("the test owns the directory");
-        }
         let hub = self.first.as_ref().map_or(&machine, |first| &self.running[first].0);
         machine.attach_to_bridge(hub, &address);
         self.first.get_or_insert_with(|| name.to_owned());

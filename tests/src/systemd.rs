@@ -1,6 +1,10 @@
-//! A real systemd, as PID 1 of a pid namespace. It has a copy of this machine's files, or of those
-//! of another distribution.
+//! A booted Debian 13, whose systemd is PID 1 of a pid namespace. `scripts/debian-root` installs its
+//! files, and `scripts/debian-package` packs the program under test.
+//!
+//! Invariant: other people's programs run with their packaged units and defaults. [`NESTING`] has the
+//! only exceptions.
 
+use std::ffi::OsStr;
 use std::path::{Path, PathBuf};
 use std::process::Command;
 
@@ -10,40 +14,48 @@ use crate::binary::keyhole_binary;
 use crate::cgroup::TestCgroup;
 use crate::command::{CommandOutput, run};
 use crate::daemon::{Daemon, die_with_parent};
+use crate::engine::busybox;
 use crate::test_env::{SmallDisk, TestEnv};
 use crate::wait;
 
-/// Starts systemd. `$1` is the test's directory, `$2` the keyhole binary, and `$3` a disk that
-/// outlives the machine, if there is one. `$4` has the files of another distribution, without
-/// Keyhole.
+/// Starts systemd. `$1` is the test's directory, `$2` has the files of the distribution, and `$3` is a
+/// disk that outlives the machine, if there is one.
 const BOOT: &str = r#"
-set -e; r=${3:-$1/root}; [ "$3" ] || { mkdir -p $r; mount -t tmpfs kht $r; }
-new=; [ -e $r/u ] || { new=1; mkdir $r/u $r/w $r/r; }
-mount -t overlay kht -o lowerdir=${4:-/},upperdir=$r/u,workdir=$r/w $r/r; cd $r/r
+set -e; umask 022; r=${3:-$1/root}; [ "$3" ] || { mkdir -p $r; mount -t tmpfs kht $r; }
+mkdir -p $r/u $r/w $r/r
+mount -t overlay kht -o lowerdir=$2,upperdir=$r/u,workdir=$r/w $r/r; cd $r/r
+# The engines' own overlays cannot write to an overlay.
+for d in docker containers; do mkdir -p $r/$d var/lib/$d; mount --bind $r/$d var/lib/$d; done
 mount -t proc proc proc; mount -t tmpfs -o mode=755 kht dev
 for d in null zero full random urandom tty fuse; do touch dev/$d; mount --bind /dev/$d dev/$d; done
 ln -s /proc/self/fd dev/fd; mkdir dev/pts dev/shm; mount -t devpts -o newinstance,ptmxmode=0666 kht dev/pts
 ln -s pts/ptmx dev/ptmx
-# A new network inherits this setting from the machine, and Docker warns if it is off.
-echo 1 > proc/sys/net/ipv4/ip_forward
-mount --bind proc/sys proc/sys; mount -o remount,bind,ro proc/sys
+# Only the settings of the network belong to this machine alone.
+mount --bind proc/sys proc/sys; mount --bind proc/sys/net proc/sys/net; mount -o remount,bind,ro proc/sys
 mount -t sysfs -o ro kht sys; mount -t cgroup2 kht sys/fs/cgroup
-mount -t tmpfs -o mode=755 kht run; mount -t tmpfs kht tmp; mkdir -p tmp/test var/lib/keyhole
+mount -t tmpfs -o mode=755 kht run; mount -t tmpfs kht tmp; mkdir tmp/test; mount --bind $1 tmp/test
 cat proc/sys/kernel/random/uuid > run/boot; mount --bind run/boot proc/sys/kernel/random/boot_id
-mount --bind $1 tmp/test
-if [ ! "$4" ]; then mkdir -p opt/old; touch opt/old/keyhole; mount --bind $2 opt/old/keyhole; fi
-if [ $new ] && [ ! "$4" ]; then
-ln -sf /opt/old/keyhole usr/bin/keyhole
-rm -rf etc/systemd/system/*; cp $1/units/* etc/systemd/system/
-mkdir -p usr/lib/keyhole/unlock; cp $1/unlock/* usr/lib/keyhole/unlock/
-cp $1/sysusers.conf usr/lib/sysusers.d/keyhole.conf; systemd-sysusers --root=. keyhole.conf 2> /dev/null
-printf 'KEYHOLE_NODE_RUN_OWN_NAMESPACES=1\n' > etc/default/keyhole
-fi
 mkdir -p .old; pivot_root . .old; umount -l /.old; cd /; mount --make-rshared /; ip link set lo up
-export container=kht PATH=/usr/sbin:/usr/bin
-unit=basic; [ ! "$4" ] || unit=multi-user
-exec /lib/systemd/systemd --system --log-target=console --unit=$unit.target
+exec env -i container=kht /lib/systemd/systemd --system --log-target=console
 "#;
+
+/// The settings that a machine needs only because it runs inside another one.
+const NESTING: &str = r#"
+# A node refuses to run in a pid namespace, unless all its tasks are there too.
+echo KEYHOLE_NODE_RUN_OWN_NAMESPACES=1 > /etc/default/keyhole
+mkdir -p /etc/containers/containers.conf.d
+cat > /etc/containers/containers.conf.d/nesting.conf <<END
+[containers]
+# The outer machine may keep the pids controller in cgroup v1.
+pids_limit = 0
+# Podman's default limits may be above the outer machine's hard limits.
+default_ulimits = ["nofile=1024:1024", "nproc=1024:1024"]
+END
+"#;
+
+/// The environment of root's commands.
+const ENVIRONMENT: [(&str, &str); 2] =
+    [("HOME", "/root"), ("PATH", "/usr/local/sbin:/usr/local/bin:/usr/sbin:/usr/bin:/sbin:/bin")];
 
 /// A running systemd. When this value is dropped, all its processes are killed.
 #[derive(Debug)]
@@ -56,39 +68,40 @@ pub struct Systemd {
 }
 
 impl Systemd {
-    /// Boots with these units only. The project's own units are always there.
+    /// Boots a new machine, and installs Keyhole's package and these units.
     pub fn boot(test_env: &TestEnv, units: &[(&str, &str)]) -> Self {
-        Self::start(test_env, units, None, None)
+        let machine = Self::start(test_env, None, &debian_root());
+        machine.install(units);
+        machine
     }
 
-    /// Boots from a disk that outlives the machine. Only a new disk gets the units. `/tmp/test`
-    /// outlives the machine, too.
-    pub fn boot_from(test_env: &TestEnv, disk: &SmallDisk, units: &[(&str, &str)]) -> Self {
-        Self::start(test_env, units, Some(disk.mount_point()), None)
+    /// As [`Self::boot`], on a disk that outlives the machine. `/tmp/test` outlives it, too.
+    pub fn boot_on(test_env: &TestEnv, disk: &SmallDisk, units: &[(&str, &str)]) -> Self {
+        let machine = Self::boot_again(test_env, disk);
+        machine.install(units);
+        machine
     }
 
-    /// Boots from a disk, on which a distribution is installed. `root` has the files of the
-    /// distribution.
+    /// Boots the disk of [`Self::boot_on`].
+    pub fn boot_again(test_env: &TestEnv, disk: &SmallDisk) -> Self {
+        Self::boot_distribution(test_env, disk, &debian_root())
+    }
+
+    /// Boots the distribution whose files are in `root`, without installing anything.
     pub fn boot_distribution(test_env: &TestEnv, disk: &SmallDisk, root: &Path) -> Self {
-        Self::start(test_env, &[], Some(disk.mount_point()), Some(root))
+        Self::start(test_env, Some(disk.mount_point()), root)
     }
 
-    fn start(
-        test_env: &TestEnv,
-        units: &[(&str, &str)],
-        disk: Option<&Path>,
-        root: Option<&Path>,
-    ) -> Self {
+    fn start(test_env: &TestEnv, disk: Option<&Path>, root: &Path) -> Self {
         let dir = test_env.dir().join("systemd");
-        write_boot_files(&dir, units);
+        std::fs::create_dir_all(&dir).expect("the test owns the directory");
         // The cgroup is entered first, so that the new cgroup namespace begins there.
         let cgroup = TestCgroup::adopt(&test_env.cgroup().child("systemd"));
         let enter = format!("echo 0 > {}/cgroup.procs", cgroup.path().display());
         let unshare = "exec unshare -C -n -p -m -u -i -f --propagation private bash -c \"$0\" boot";
         let mut command = Command::new("bash");
-        command.args(["-c", &format!("{enter}; {unshare} $1 $2 \"$3\" $4"), BOOT]);
-        command.arg(&dir).arg(keyhole_binary());
-        command.args([disk, root].map(|path| path.unwrap_or(Path::new(""))));
+        command.args(["-c", &format!("{enter}; {unshare} \"$@\""), BOOT]);
+        command.arg(&dir).arg(root).args(disk);
         let daemon = Daemon::start(test_env, "systemd", command);
         let mut systemd = Self { daemon, init_pid: 0, dir, cgroup };
         systemd.init_pid = wait::until("the first process", || {
@@ -99,6 +112,36 @@ impl Systemd {
             output => Err(format!("{}{}", output.stdout, output.stderr)),
         });
         systemd
+    }
+
+    fn install(&self, units: &[(&str, &str)]) {
+        self.ok(NESTING);
+        std::fs::write(self.dir.join("databases"), include_str!("../images/databases"))
+            .expect("the test owns the directory");
+        for (name, text) in units {
+            let file = self.root().join("etc/systemd/system").join(name);
+            let dir = file.parent().expect("it has one");
+            std::fs::create_dir_all(dir).expect("the machine is running");
+            std::fs::write(file, text).expect("the machine is running");
+        }
+        let package = script_output("debian-package", &[keyhole_binary().as_os_str()]);
+        let mut dpkg = self
+            .command("cat >/run/keyhole.deb && dpkg -i /run/keyhole.deb && rm /run/keyhole.deb");
+        dpkg.stdin(std::fs::File::open(package).expect("the script has made it"));
+        let output = dpkg.output().expect("nsenter is installed");
+        assert!(output.status.success(), "{output:?}");
+    }
+
+    /// Enables Docker as its package does, and imports the image `bb`.
+    pub fn start_docker(&self) {
+        self.ok("systemctl enable --now containerd docker.socket docker");
+        busybox(&self.dir.join("image"), &[]);
+        self.ok("docker import /tmp/test/image.tar bb");
+    }
+
+    /// Imports the images of `tests/images/databases` into Docker.
+    pub fn import_databases(&self) {
+        self.ok("bash /tmp/test/databases import");
     }
 
     /// Starts a cluster with one secret. The node joins it when a unit needs the node.
@@ -148,7 +191,7 @@ impl Systemd {
             r#"mkdir -p "$0" && echo 0 > "$0/cgroup.procs" && exec nsenter -t "$1" -a sh -c "$2""#;
         let mut command = Command::new("sh");
         command.args(["-c", enter]).arg(self.cgroup.path().join("login"));
-        command.args([&self.init_pid.to_string(), script]);
+        command.args([&self.init_pid.to_string(), script]).env_clear().envs(ENVIRONMENT);
         die_with_parent(&mut command, libc::SIGKILL);
         run(command, b"")
     }
@@ -167,6 +210,7 @@ impl Systemd {
     pub fn command(&self, script: &str) -> Command {
         let mut command = Command::new("nsenter");
         command.args(["-t", &self.init_pid.to_string(), "-a", "sh", "-c", script]);
+        command.env_clear().envs(ENVIRONMENT);
         die_with_parent(&mut command, libc::SIGKILL);
         command
     }
@@ -235,23 +279,21 @@ impl Systemd {
 
 impl Drop for Systemd {
     fn drop(&mut self) {
+        if std::thread::panicking() && self.daemon.exit_status().is_none() {
+            eprintln!("--- journal\n{}", self.run("timeout 10 journalctl -q -n 60").stdout);
+        }
         self.kill();
     }
 }
 
-/// Writes the files that [`BOOT`] installs: those of the package, and the units of the test.
-fn write_boot_files(dir: &Path, units: &[(&str, &str)]) {
-    for (from, to) in [("systemd", "units"), ("unlock", "unlock")] {
-        let own = Path::new(env!("CARGO_MANIFEST_DIR")).join("../packaging").join(from);
-        std::fs::create_dir_all(dir.join(to)).expect("the ground is ours");
-        for file in std::fs::read_dir(own).expect("the project has them").flatten() {
-            let copy = dir.join(to).join(file.file_name());
-            std::fs::copy(file.path(), copy).expect("the ground is ours");
-        }
-    }
-    let users = include_str!("../../packaging/sysusers.conf");
-    std::fs::write(dir.join("sysusers.conf"), users).expect("the ground is ours");
-    for (name, text) in units {
-        std::fs::write(dir.join("units").join(name), text).expect("the ground is ours");
-    }
+fn debian_root() -> PathBuf {
+    script_output("debian-root", &[])
+}
+
+/// Runs a script of the project, and returns the path that it prints.
+fn script_output(name: &str, args: &[&OsStr]) -> PathBuf {
+    let script = Path::new(env!("CARGO_MANIFEST_DIR")).join("../scripts").join(name);
+    let output = Command::new(script).args(args).output().expect("the project has this script");
+    assert!(output.status.success(), "{name}: {}", String::from_utf8_lossy(&output.stderr));
+    String::from_utf8_lossy(&output.stdout).trim_end().into()
 }

@@ -13,7 +13,6 @@ use keyhole_tests::systemd::Systemd;
 use keyhole_tests::{SmallDisk, TestEnv, is_soak, wait};
 
 use super::history::Rng;
-use super::systemd::{DOCKER, start_engine};
 
 /// Looks at its secrets with the commands `$1` and `$2`. Then it reads `$3` times, or for ever, and prints each
 /// read that fails.
@@ -47,24 +46,11 @@ const CONTAINERS: [(&str, &str, [&str; 2]); 3] = [
     ("podman", "podman run -v three:/run/secrets:ro,rslave", [READ, LIST]),
 ];
 
-/// Podman's images and containers are on the disk, like Docker's.
+/// Registers the volume plugin, and creates the image `bb` and the volume `three`.
 pub(super) const PODMAN: &str = r#"
 cat > /etc/containers/containers.conf <<END
-[containers]
-default_ulimits = ["nofile=1024:1024", "nproc=1024:1024"]
-pids_limit = 0
-[engine]
-cgroup_manager = "cgroupfs"
-events_logger = "file"
-runtime = "runc"
 [engine.volume_plugins]
 keyhole = "/run/docker/plugins/keyhole.sock"
-END
-cat > /etc/containers/storage.conf <<END
-[storage]
-driver = "vfs"
-graphroot = "/tmp/test/podman"
-runroot = "/run/containers/storage"
 END
 podman import /tmp/test/image.tar bb && podman volume create --driver keyhole --opt service=web three
 "#;
@@ -83,7 +69,7 @@ fn after_a_power_cut_every_application_has_its_secrets() {
     println!("KEYHOLE_SEED={seed}");
     let mut choices = Rng(seed);
     let test_env = TestEnv::new();
-    let disk = test_env.small_disk("disk", 1024);
+    let disk = test_env.small_disk("disk", 2048);
     let mut systemd = install(&test_env, &disk);
     let logs = systemd.dir().join("logs");
     wait_for_all(&systemd);
@@ -93,7 +79,7 @@ fn after_a_power_cut_every_application_has_its_secrets() {
         check_logs(&logs);
         std::fs::remove_dir_all(&logs).unwrap();
         std::fs::create_dir(&logs).unwrap();
-        systemd = Systemd::boot_from(&test_env, &disk, &[]);
+        systemd = Systemd::boot_again(&test_env, &disk);
         // Some cuts come while everything still starts.
         let is_short = is_soak() && choices.below(4) == 0;
         let latest = if is_short { START_WINDOW_MS } else { 180_000 };
@@ -127,7 +113,7 @@ fn no_process_notices_a_power_cut() {
 
 /// Starts everything for the first time.
 fn install(test_env: &TestEnv, disk: &SmallDisk) -> Systemd {
-    let mut units = vec![("dockerd.service".to_owned(), DOCKER.to_owned())];
+    let mut units = Vec::new();
     for (name, settings, args) in UNITS {
         let text = format!(
             "[Service]\n{settings}\nLoadCredential=web:/run/keyhole/credentials.sock\n\
@@ -138,15 +124,17 @@ fn install(test_env: &TestEnv, disk: &SmallDisk) -> Systemd {
         units.push((format!("{name}.service"), text));
     }
     let units: Vec<_> = units.iter().map(|(name, text)| (name.as_str(), text.as_str())).collect();
-    let systemd = Systemd::boot_from(test_env, disk, &units);
+    let systemd = Systemd::boot_on(test_env, disk, &units);
     std::fs::create_dir(systemd.dir().join("logs")).unwrap();
     std::fs::write(systemd.dir().join("app"), APP).unwrap();
     // A unit with `DynamicUser=yes` has a `/tmp` of its own.
     systemd.ok("cp /tmp/test/app /usr/bin");
     systemd.start_manager("one\\n");
-    systemd
-        .ok("systemctl enable keyhole-node && systemctl start keyhole-plugin.socket keyhole-node");
-    start_engine(&systemd);
+    systemd.ok("systemctl enable --now keyhole-credentials.socket keyhole-plugin.socket");
+    systemd.ok("systemctl start keyhole-node");
+    systemd.start_docker();
+    // The test chooses when it starts after a boot.
+    systemd.ok("systemctl disable docker docker.socket");
     systemd.ok(PODMAN);
     for (name, _, _) in UNITS {
         systemd.ok(&format!("systemctl start --no-block {name}"));
@@ -165,7 +153,7 @@ fn install(test_env: &TestEnv, disk: &SmallDisk) -> Systemd {
 /// Starts everything after a boot, in any order. The manager is so many milliseconds late.
 fn start(systemd: &Systemd, choices: &mut Rng, late: usize) {
     let mut starts = vec![(late, "keyhole-manager")];
-    let others = ["keyhole-node", "dockerd", "podman-restart"];
+    let others = ["keyhole-node", "docker", "podman-restart"];
     for unit in others.into_iter().chain(UNITS.map(|unit| unit.0)) {
         starts.push((choices.below(START_WINDOW_MS), unit));
     }

@@ -8,7 +8,6 @@ use keyhole_tests::{Cluster, CommandOutput, Daemon, Machine, Node, Probe, TestEn
 use rustix::process::Signal;
 
 use crate::readers::job;
-use crate::systemd::{DOCKER, start_engine};
 
 /// Reads on each signal, and exits shortly after reading a bad value.
 const JOB: &str = "trap 'read x <pw; [ $x != bad ] || { sleep 2.5; exit 3; }' HUP; read x <pw; echo ready; while :; do sleep 0.05; done";
@@ -252,8 +251,7 @@ const APP: &str = r#"trap exit TERM; read -r it </run/secrets/pw; echo "$it" >>/
 #[ignore = "needs root"]
 fn a_bad_canary_restarts_one_of_ten_containers_which_then_recovers() {
     let grounds = [TestEnv::new(), TestEnv::new()];
-    let machines =
-        grounds.each_ref().map(|test_env| Systemd::boot(test_env, &[("dockerd.service", DOCKER)]));
+    let machines = grounds.each_ref().map(|test_env| Systemd::boot(test_env, &[]));
     let [one, two] = &machines;
     one.connect(two);
     one.ok("keyhole cluster init && echo one | keyhole secret create pw -");
@@ -262,7 +260,7 @@ fn a_bad_canary_restarts_one_of_ten_containers_which_then_recovers() {
     two.ok(&format!("printf '{token}' | keyhole cluster join 10.0.0.1:7070"));
     for machine in &machines {
         fs::write(machine.dir().join("app"), APP).unwrap();
-        start_engine(machine);
+        machine.start_docker();
         machine.ok("docker volume create -d keyhole web");
         for _ in 0..5 {
             machine.ok("docker run -d --restart always --network none -v web:/run/secrets:ro -v /tmp/test:/t bb sh /t/app");

@@ -6,12 +6,8 @@ use std::time::Duration;
 use keyhole_tests::systemd::Systemd;
 use keyhole_tests::{TestEnv, wait};
 
-use crate::systemd::DOCKER;
-
 /// Longer than the rotator's pause, its watch and the start of a database together.
 const STEP_TIMEOUT: Duration = Duration::from_secs(150);
-
-const UNITS: &[(&str, &str)] = &[("dockerd.service", DOCKER)];
 
 /// `web` gets variables and restarts. `reader` reads its file for each request.
 const PROJECT: &str = r#"
@@ -87,14 +83,6 @@ MYSQL_PWD=${login#*:} mariadb -N -h db -u "${login%:*}" shop -e "${2:-SELECT CUR
     dump: r#"sh -c 'MYSQL_PWD=$MARIADB_ROOT_PASSWORD mariadb-dump shop'"#,
 };
 
-fn start_engine(systemd: &Systemd) {
-    // A bridge has settings there. They belong to this machine's own network namespace.
-    systemd
-        .ok("mount --bind /proc/sys/net /proc/sys/net && mount -o remount,bind,rw /proc/sys/net");
-    systemd.ok("systemctl start dockerd");
-    systemd.wait_for_docker();
-}
-
 struct Project(Systemd);
 
 impl Project {
@@ -104,16 +92,15 @@ impl Project {
             ("compose.yaml", PROJECT),
             ("compose.override.yaml", server.settings),
             ("request", server.request),
-            ("databases", include_str!("../images/databases")),
         ] {
             fs::write(systemd.dir().join("shop").join(name), text).unwrap();
         }
         systemd.ok("keyhole cluster init --advertise 127.0.0.1:7070");
-        start_engine(&systemd);
+        systemd.start_docker();
         systemd.ok(
             "keyhole cluster backup -r $(age-keygen 2>/dev/null | age-keygen -y) /tmp/backup.age",
         );
-        systemd.ok("bash /tmp/test/shop/databases import");
+        systemd.import_databases();
         Self(systemd)
     }
 
@@ -171,7 +158,7 @@ impl Project {
 
 fn check_lifecycle(server: &Server) {
     let test_env = TestEnv::new();
-    let project = Project::new(Systemd::boot(&test_env, UNITS), server);
+    let project = Project::new(Systemd::boot(&test_env, &[]), server);
     let machine = &project.0;
     project.compose("up -d");
     project.wait_until_serving();
@@ -207,7 +194,7 @@ fn check_lifecycle(server: &Server) {
     project.compose("up -d");
     assert_eq!(project.request(&project.url(), "SELECT n FROM v").unwrap(), "7\n");
 
-    machine.ok("systemctl restart dockerd keyhole-rotator");
+    machine.ok("systemctl restart docker keyhole-rotator");
     project.wait_until_serving();
     project.rotate();
     project.wait_for_clean_status();
@@ -234,7 +221,7 @@ fn wordpress_with_mariadb_gets_rotating_logins() {
 #[ignore = "needs root"]
 fn up_stops_if_the_administrator_cannot_log_in_and_a_crash_keeps_the_old_password() {
     let test_env = TestEnv::new();
-    let project = Project::new(Systemd::boot(&test_env, UNITS), &MARIADB);
+    let project = Project::new(Systemd::boot(&test_env, &[]), &MARIADB);
     let machine = &project.0;
     machine.ok(r"sed -i 's/while sleep 0.5; do/[ $$WORDPRESS_DB_USER = shop_a ] || exit 1; &/' /tmp/test/shop/compose.override.yaml");
     project.compose("up -d");
@@ -264,7 +251,7 @@ fn up_stops_if_the_administrator_cannot_log_in_and_a_crash_keeps_the_old_passwor
 #[ignore = "needs root"]
 fn up_repairs_the_roles_of_a_full_dump_and_refuses_those_of_another_secret() {
     let test_env = TestEnv::new();
-    let project = Project::new(Systemd::boot(&test_env, UNITS), &POSTGRES);
+    let project = Project::new(Systemd::boot(&test_env, &[]), &POSTGRES);
     let machine = &project.0;
     project.compose("up -d db");
     project.compose("exec -T db pg_dumpall -U shop --roles-only > roles.sql");
@@ -292,15 +279,13 @@ fn up_repairs_the_roles_of_a_full_dump_and_refuses_those_of_another_secret() {
 #[ignore = "needs root"]
 fn the_rotation_survives_a_reboot() {
     let test_env = TestEnv::new();
-    let disk = test_env.small_disk("disk", 512);
-    let project = Project::new(Systemd::boot_from(&test_env, &disk, UNITS), &POSTGRES);
+    let disk = test_env.small_disk("disk", 2048);
+    let project = Project::new(Systemd::boot_on(&test_env, &disk, &[]), &POSTGRES);
     project.compose("up -d");
     project.wait_until_serving();
     project.0.power_off();
 
-    let project = Project(Systemd::boot_from(&test_env, &disk, &[]));
-    project.0.ok("systemctl start multi-user.target");
-    start_engine(&project.0);
+    let project = Project(Systemd::boot_again(&test_env, &disk));
     project.wait_until_serving();
     project.rotate();
     project.wait_for_clean_status();

@@ -109,10 +109,9 @@ fn type_step(machines: &mut Machines, step: &Step, location: &str) {
             return println!("{:5.1} s {host}# {command}", start.elapsed().as_secs_f32());
         }
         if !looks || start.elapsed() > Duration::from_secs(30) {
-            let logs = machines.logs();
             let expected = output.join("\n");
             panic!(
-                "{location}: {host}# {command}\n{}{}--- exit code {}; expected:\n{expected}\n--- logs:\n{logs}",
+                "{location}: {host}# {command}\n{}{}--- exit code {}; expected:\n{expected}",
                 finished.stdout, finished.stderr, finished.code
             );
         }

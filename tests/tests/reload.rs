@@ -244,20 +244,10 @@ fn postgresql_under_keyhole_run_reloads_its_certificate_without_failed_logins() 
     assert!(client.wait().success(), "{}", client.log());
 }
 
-const HAPROXY: &str = "[Service]
-Type=notify
+const HAPROXY_DROP_IN: &str = "[Service]
 LoadCredential=proxy:/run/keyhole/credentials.sock
-ExecStart=/usr/sbin/haproxy -Ws -f /tmp/test/haproxy.cfg -p /run/haproxy.pid
-ExecReload=/bin/kill -USR2 $MAINPID
-KillMode=mixed
 ";
-const HAPROXY_CONFIG: &str = "global
-    stats socket /run/haproxy.sock level admin expose-fd listeners
-defaults
-    mode http
-    timeout connect 5s
-    timeout client 5s
-    timeout server 5s
+const HAPROXY_SITE: &str = "
 frontend site
     bind 127.0.0.1:8443 ssl crt /run/secrets/pem
     http-request return status 200 content-type text/plain string fine
@@ -267,18 +257,18 @@ frontend site
 #[ignore = "needs root"]
 fn haproxy_in_a_unit_reloads_its_certificate_without_failed_requests() {
     let test_env = TestEnv::new();
-    let systemd = Systemd::boot(&test_env, &[("proxy.service", HAPROXY)]);
+    let systemd = Systemd::boot(&test_env, &[("haproxy.service.d/keyhole.conf", HAPROXY_DROP_IN)]);
     let dir = systemd.dir();
     for name in ["first", "second", "last"] {
         certificate(dir, name);
     }
-    std::fs::write(dir.join("haproxy.cfg"), HAPROXY_CONFIG).unwrap();
+    std::fs::write(dir.join("site.cfg"), HAPROXY_SITE).unwrap();
     std::fs::write(dir.join("client"), CLIENT).unwrap();
     std::fs::set_permissions(dir, PermissionsExt::from_mode(0o755)).unwrap();
     systemd.start_manager("unused");
     systemd.ok("keyhole secret create pem /tmp/test/first.pem");
     systemd.ok("keyhole service create proxy --secret pem --on-rotate reload");
-    systemd.ok("systemctl start proxy");
+    systemd.ok("cat /tmp/test/site.cfg >> /etc/haproxy/haproxy.cfg && systemctl start haproxy");
     systemd.ok("python3 /tmp/test/client 8443 http last > /tmp/test/said 2>&1 &");
     systemd.wait_until("the first answer", "grep ready /tmp/test/said");
     systemd.ok("keyhole secret rotate --wait=read pem=/tmp/test/second.pem");

@@ -5,8 +5,6 @@ use std::time::Duration;
 use keyhole_tests::systemd::Systemd;
 use keyhole_tests::{TestEnv, wait};
 
-use crate::systemd::{DOCKER, start_engine};
-
 /// Logs when it stops, and pauses before it reads. While a flag file exists, it exits without
 /// reading.
 const APP: &str = r#"trap 'echo stop >>$1; exit' TERM; sleep 0.3; [ ! -e $1.broken ] || exit 0
@@ -91,8 +89,8 @@ fn a_successor_need_not_read_a_file_that_its_program_never_reads() {
 #[ignore = "needs root"]
 fn containers_restart_one_at_a_time_even_if_one_ignores_the_signal() {
     let test_env = TestEnv::new();
-    let systemd = boot(&test_env, &[("dockerd.service", DOCKER)]);
-    start_engine(&systemd);
+    let systemd = boot(&test_env, &[]);
+    systemd.start_docker();
     systemd.ok("docker volume create -d keyhole web");
     let run = "docker run -d --stop-timeout 3 --network none -v web:/run/secrets:ro -v /tmp/test:/t bb sh";
     systemd.ok(&format!("{run} /t/app /t/log && {run} /t/app /t/log"));
@@ -146,19 +144,20 @@ fn a_hung_engine_delays_only_the_restarts_and_a_deliberate_stop_is_no_failure() 
     let unit = format!(
         "[Service]\nExecStart=/usr/bin/docker run --rm --name wrapped {options} /t/wrapped\nExecStop=/usr/bin/docker stop wrapped\n"
     );
-    let systemd = boot(&test_env, &[("dockerd.service", DOCKER), ("wrapped.service", &unit)]);
+    let systemd = boot(&test_env, &[("wrapped.service", &unit)]);
     // Many programs exit with an error when they are stopped.
     std::fs::write(systemd.dir().join("app"), APP.replace("exit' TERM", "exit 1' TERM")).unwrap();
-    start_engine(&systemd);
+    systemd.start_docker();
     systemd.ok("docker volume create -d keyhole web && systemctl start wrapped");
     systemd.ok(&format!("docker run -d --name plain {options} /t/plain && docker run -d --rm --name once {options} /t/once"));
     ["wrapped", "plain", "once"].iter().for_each(|log| wait_for_log(&systemd, log, "one"));
 
-    systemd.ok("systemctl kill --kill-who=main -s STOP dockerd && echo two | keyhole secret rotate --wait pw -");
-    systemd.wait_until("the report", "keyhole secret status --wait=read --wait-timeout 1s pw 2>&1 | grep 'engine or systemd is not responding'");
+    systemd.wait_until("the node to find the engine", "keyhole secret status pw | grep -w plain");
+    systemd.ok("systemctl kill --kill-who=main -s STOP docker && echo two | keyhole secret rotate --wait pw -");
+    systemd.wait_until("the report", "keyhole secret status --wait=read --wait-timeout 1s pw 2>&1 | grep 'container engine is not responding'");
     assert_eq!(systemd.log_in("keyhole run --service web -- cat /run/secrets/pw").stdout, "two\n");
     wait_for_log(&systemd, "plain", "one");
-    systemd.ok("systemctl kill --kill-who=main -s CONT dockerd");
+    systemd.ok("systemctl kill --kill-who=main -s CONT docker");
     ["wrapped", "plain"].iter().for_each(|log| wait_for_log(&systemd, log, "one stop two"));
     wait_for_log(&systemd, "once", "one");
     systemd.ok("docker stop once && keyhole secret status --wait=read --wait-timeout 60s pw");
@@ -191,4 +190,32 @@ fn containers_of_podman_share_a_task_and_still_restart_one_at_a_time() {
     systemd.ok("keyhole secret status --wait=read --wait-timeout 60s pw");
     wait_for_log(&systemd, "log", "stop three stop three");
     assert_eq!(systemd.ok(restarts).matches('2').count(), 1, "with a socket, the engine does it");
+}
+
+#[test]
+#[ignore = "needs root"]
+fn a_container_that_cannot_be_inspected_is_unknown_and_restarts_once_it_can() {
+    let test_env = TestEnv::new();
+    let systemd = boot(&test_env, &[]);
+    systemd.start_docker();
+    systemd.ok("docker volume create -d keyhole web");
+    systemd.ok("docker run -d -v web:/run/secrets:ro -v /tmp/test:/t bb sh /t/app /t/log");
+    wait_for_log(&systemd, "log", "one");
+
+    // A new worker has not seen the engine's API yet, and finds only its other sockets.
+    systemd.ok("mv /run/docker.sock /run/hidden.sock && keyhole node reload");
+    systemd.ok("echo two | keyhole secret rotate pw -");
+    let reason = "is not restarted while its state is unknown: the node finds no Docker engine";
+    systemd.wait_until("the report", &format!("keyhole status --format json | grep '{reason}'"));
+    let rotated = systemd.run("echo three | keyhole secret rotate pw -");
+    assert!(rotated.code == 0 && rotated.stderr.contains(reason), "{rotated:?}");
+    let waited = systemd.run("keyhole secret status --wait=read --wait-timeout 1s pw");
+    assert!(waited.code == 1 && waited.stderr.contains(reason), "{waited:?}");
+    wait_for_log(&systemd, "log", "one");
+
+    systemd.ok("mv /run/hidden.sock /run/docker.sock");
+    systemd.ok("keyhole secret status --wait=read --wait-timeout 60s pw");
+    wait_for_log(&systemd, "log", "one stop three");
+    let rotated = systemd.run("echo four | keyhole secret rotate pw -");
+    assert_eq!((rotated.code, rotated.stderr.contains("restart")), (0, false), "{rotated:?}");
 }

@@ -8,7 +8,6 @@ use keyhole_tests::systemd::Systemd;
 use keyhole_tests::{CommandOutput, TestEnv, is_soak, wait};
 
 use crate::history::Rng;
-use crate::systemd::{DOCKER, start_engine};
 
 /// The machine and the port of each replica. The third machine runs the client.
 const REPLICAS: [(usize, u16); 3] = [(0, 8001), (0, 8002), (1, 8003)];
@@ -37,7 +36,7 @@ struct Site {
 impl Site {
     fn start(platform: Platform) -> Self {
         let grounds = [(); 3].map(|()| TestEnv::new());
-        let units = [("dockerd.service", DOCKER), ("web@.service", UNIT)];
+        let units = [("web@.service", UNIT)];
         let machines = grounds.each_ref().map(|test_env| Systemd::boot(test_env, &units));
         for (machine, number) in machines.iter().zip(1..) {
             machine.ok(&format!("hostname host{number}"));
@@ -63,7 +62,7 @@ impl Site {
     fn start_replicas(&self) {
         if self.platform == Platform::Docker {
             for machine in &self.machines[..2] {
-                start_engine(machine);
+                machine.start_docker();
                 machine.ok("docker volume create -d keyhole web");
             }
         }

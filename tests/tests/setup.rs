@@ -49,7 +49,7 @@ fn one_command_creates_a_cluster_and_another_adds_a_machine() {
     one.ok(&format!("keyhole manager rm {id}"));
     two.wait_until(
         "the end of the removed manager",
-        "systemctl show -P ConditionResult keyhole-manager | grep -x no",
+        "systemctl show -P ActiveState keyhole-manager | grep -x inactive",
     );
     assert_eq!(two.ok("cat /var/lib/keyhole/manager/removed"), "an operator removed it\n");
 }
@@ -59,9 +59,8 @@ fn one_command_creates_a_cluster_and_another_adds_a_machine() {
 fn a_manager_whose_disk_or_address_is_late_starts_by_itself_and_creates_no_cluster() {
     let test_env = TestEnv::new();
     let machine = Systemd::boot(&test_env, &[]);
-    // Whoever needs no volumes turns their socket off. A unit in /etc cannot be masked.
-    machine.ok("mv /etc/systemd/system/keyhole-plugin.socket /usr/lib/systemd/system");
-    machine.ok("systemctl daemon-reload && systemctl mask keyhole-plugin.socket");
+    // Whoever needs no volumes turns their socket off.
+    machine.ok("systemctl mask keyhole-plugin.socket");
     init(&machine);
     let id = "keyhole cluster status --wait --format '{{.ID}}'";
     let cluster = machine.ok(id);

@@ -1,9 +1,9 @@
 //! Units and containers have their secrets, in whatever order things start and stop. These tests boot a
 //! real systemd.
 
-use keyhole_tests::engine::{READER, busybox, reads};
+use keyhole_tests::engine::{READER, reads};
 use keyhole_tests::systemd::Systemd;
-use keyhole_tests::{TestEnv, is_soak, keyhole_binary, wait};
+use keyhole_tests::{TestEnv, is_soak, wait};
 
 const WEB: &str = "[Service]
 Type=oneshot
@@ -46,19 +46,6 @@ KillMode=mixed
 const NODE_PROGRAMS: &str = "set -e; keyhole node status > /dev/null
 main=$(systemctl show -P MainPID keyhole-node); children=$(pgrep -P $main)
 for pid in $main $children; do readlink /proc/$pid/exe; done | sort -u";
-pub(super) const DOCKER: &str = "[Service]
-ExecStart=/usr/sbin/dockerd --data-root /tmp/test/docker --bridge=none --iptables=false --ip6tables=false --ip-forward=false --exec-opt native.cgroupdriver=cgroupfs
-Delegate=yes
-KillMode=process
-";
-
-/// Starts Docker, and makes the image `bb`.
-pub(super) fn start_engine(systemd: &Systemd) {
-    busybox(&systemd.dir().join("image"), &[]);
-    systemd.ok("systemctl start dockerd");
-    systemd.wait_for_docker();
-    systemd.ok("docker import /tmp/test/image.tar bb");
-}
 
 const DOCKER_RUN: &str =
     "docker run --rm --network none -v web:/run/secrets:ro bb cat /run/secrets/pw";
@@ -68,13 +55,13 @@ const PLUGIN: &str = "/run/docker/plugins/keyhole.sock";
 #[ignore = "needs root"]
 fn an_engine_finds_its_volumes_whether_the_node_runs_or_not() {
     let test_env = TestEnv::new();
-    let systemd = Systemd::boot(&test_env, &[("dockerd.service", DOCKER)]);
+    let systemd = Systemd::boot(&test_env, &[]);
     systemd.start_manager("one");
     let state = |unit: &str| systemd.run(&format!("systemctl is-active {unit}")).stdout;
 
     // As after a boot: the sockets are there, and the node is not.
     systemd.ok("systemctl start keyhole-plugin.socket && systemctl stop keyhole-manager");
-    start_engine(&systemd);
+    systemd.start_docker();
     assert_eq!(state("keyhole-node"), "inactive\n");
     // The engine asks each plugin for a new volume. The node waits for a manager, but the engine does not.
     systemd.ok("timeout 10 docker run --rm --network none -v other:/x bb ls");
@@ -92,10 +79,10 @@ fn an_engine_finds_its_volumes_whether_the_node_runs_or_not() {
     assert_eq!(since(), before);
 
     // The same after the node was stopped, and the machine booted without it.
-    systemd.ok("systemctl stop keyhole-node dockerd");
+    systemd.ok("systemctl stop keyhole-node docker.socket docker");
     systemd.wait_until("the socket to go", &format!("! ls {PLUGIN}"));
     assert_eq!(state("keyhole-node"), "inactive\n");
-    systemd.ok("systemctl start keyhole-plugin.socket dockerd");
+    systemd.ok("systemctl start keyhole-plugin.socket docker");
     systemd.wait_for_docker();
     assert_eq!(systemd.ok(DOCKER_RUN), "one");
     assert_eq!(
@@ -108,10 +95,10 @@ fn an_engine_finds_its_volumes_whether_the_node_runs_or_not() {
 #[ignore = "needs root"]
 fn a_container_that_starts_while_the_node_restarts_has_its_secrets() {
     let test_env = TestEnv::new();
-    let systemd = Systemd::boot(&test_env, &[("dockerd.service", DOCKER)]);
+    let systemd = Systemd::boot(&test_env, &[]);
     systemd.start_manager("one");
     systemd.ok("systemctl start keyhole-node");
-    start_engine(&systemd);
+    systemd.start_docker();
     let restarts = [
         ("keyhole node reload", "reloading the node"),
         ("systemctl restart keyhole-node", "leaving the mount in place"),
@@ -151,10 +138,10 @@ echo ready; while :; do sleep 0.1; done
 #[ignore = "needs root"]
 fn at_a_shutdown_units_and_containers_read_secrets_until_they_have_stopped() {
     let test_env = TestEnv::new();
-    let systemd = Systemd::boot(&test_env, &[("last.service", LAST), ("dockerd.service", DOCKER)]);
+    let systemd = Systemd::boot(&test_env, &[("last.service", LAST)]);
     systemd.start_manager("one\\n");
     systemd.ok("systemctl start keyhole-node last");
-    start_engine(&systemd);
+    systemd.start_docker();
     systemd.ok("docker volume create -d keyhole web");
     std::fs::write(systemd.dir().join("script"), CONTAINER).unwrap();
     systemd.ok(
@@ -197,12 +184,12 @@ fn a_node_that_cannot_start_blocks_no_other_unit() {
 #[ignore = "needs root"]
 fn restarts_upgrades_and_crashes_of_the_node_disturb_no_reader() {
     let test_env = TestEnv::new();
-    let systemd = Systemd::boot(&test_env, &[("task.service", TASK), ("dockerd.service", DOCKER)]);
+    let systemd = Systemd::boot(&test_env, &[("task.service", TASK)]);
     std::fs::write(systemd.dir().join("reader"), READER).unwrap();
-    std::fs::copy(keyhole_binary(), systemd.dir().join("new")).unwrap();
+    systemd.ok("cp /usr/bin/keyhole /opt/old && cp /usr/bin/keyhole /opt/new");
     systemd.start_manager("one\\n");
     systemd.ok("systemctl start keyhole-node && systemctl start task");
-    start_engine(&systemd);
+    systemd.start_docker();
     systemd.ok("docker volume create -d keyhole web");
     systemd.ok("docker run -d --name app --network none -v web:/run/secrets:ro -v /tmp/test/reader:/reader bb sh /reader");
     let task = || std::fs::read_to_string(systemd.dir().join("task")).unwrap_or_default();
@@ -223,7 +210,7 @@ fn restarts_upgrades_and_crashes_of_the_node_disturb_no_reader() {
         assert_eq!((task(), container()), <_>::default(), "after restart {turn}");
     }
     for turn in 1..=turns {
-        let program = if turn % 2 == 1 { "/tmp/test/new" } else { "/opt/old/keyhole" };
+        let program = if turn % 2 == 1 { "/opt/new" } else { "/opt/old" };
         let how = if turn % 4 < 2 { "reload" } else { "restart" };
         systemd.ok(&format!("ln -sf {program} /usr/bin/keyhole && systemctl {how} keyhole-node"));
         assert_eq!(systemd.ok(NODE_PROGRAMS), format!("{program}\n"));
