@@ -55,6 +55,7 @@ mod membership;
 mod metrics;
 mod mistakes;
 mod model;
+mod mysql_clients;
 mod node_audit;
 mod offline;
 mod old_disks;

@@ -140,25 +140,30 @@ fn tls_options(settings: &Settings) -> Vec<(&'static str, &str)> {
     mode.map(|mode| ("ssl-mode", mode)).into_iter().chain(files).collect()
 }
 
-/// The TLS options for both MySQL's and MariaDB's client. With `loose`, a client ignores an option
-/// that it does not know.
+/// The TLS options for the group `[client]`. With `loose`, MariaDB's client ignores `ssl-mode`.
 fn tls_lines(settings: &Settings) -> String {
-    let mariadb_lines = settings.sslmode.map_or("", |mode| match mode {
-        SslMode::Disable => "[client-mariadb]\nssl=0\n[client]\n",
-        SslMode::Require => "[client-mariadb]\nssl=1\nssl-verify-server-cert=0\n[client]\n",
-        SslMode::VerifyCa | SslMode::VerifyFull => {
-            "[client-mariadb]\nssl=1\nssl-verify-server-cert=1\n[client]\n"
-        }
-    });
     let mut lines = String::new();
     for (key, value) in tls_options(settings) {
         let prefix = if key == "ssl-mode" { "loose-" } else { "" };
         lines += &format!("{prefix}{key}={value}\n");
     }
-    lines + mariadb_lines
+    lines
 }
 
-/// The value of a secret, which is a file such as `my.cnf`.
+/// The TLS options of MariaDB's client, whose defaults depend on its version. With `ssl=1` and no
+/// verification, it uses TLS where the server offers it, as MySQL's client does by default.
+fn mariadb_group(sslmode: Option<SslMode>) -> &'static str {
+    match sslmode {
+        Some(SslMode::Disable) => "[client-mariadb]\nssl=0\nssl-verify-server-cert=0\n",
+        None | Some(SslMode::Require) => "[client-mariadb]\nssl=1\nssl-verify-server-cert=0\n",
+        Some(SslMode::VerifyCa | SslMode::VerifyFull) => {
+            "[client-mariadb]\nssl=1\nssl-verify-server-cert=1\n"
+        }
+    }
+}
+
+/// The value of a secret, which is a file such as `my.cnf`. No group appears twice, because PyMySQL
+/// would refuse the file.
 fn my_cnf(settings: &Settings, address: &Address, login: &Login) -> String {
     // In [client], programs such as mysqldump would refuse the database.
     let dbname = settings
@@ -167,7 +172,11 @@ fn my_cnf(settings: &Settings, address: &Address, login: &Login) -> String {
         .map(|name| format!("[mysql]\ndatabase={name}\n"))
         .unwrap_or_default();
     let connection = address_lines(address) + &tls_lines(settings);
-    format!("[client]\n{connection}user={}\npassword=\"{}\"\n{dbname}", login.user, *login.password)
+    let mariadb = mariadb_group(settings.sslmode);
+    format!(
+        "[client]\n{connection}user={}\npassword=\"{}\"\n{mariadb}{dbname}",
+        login.user, *login.password
+    )
 }
 
 /// The administrator's option file, placed after the options that it may override and before those
@@ -192,9 +201,13 @@ fn admin_cnf(settings: &Settings, address: &Address) -> Result<Zeroizing<String>
     }
     let mut text =
         Zeroizing::new(format!("[client]\n{}{}", address_lines(address), tls_lines(settings)));
+    // Whoever names a CA wants it to be used, so the default must not turn verification off.
+    let has_ca = file.lines().any(|line| option_name(line).replace('_', "-").starts_with("ssl-ca"));
+    if settings.sslmode.is_some() || !has_ca {
+        text.extend([mariadb_group(settings.sslmode), "[client]\n"]);
+    }
     for line in file.lines() {
-        let key =
-            admin::split_key_value(line).0.trim_start_matches("loose-").trim_start_matches("skip-");
+        let key = option_name(line);
         if line.starts_with(['[', '!'])
             || CONNECTION_OPTIONS.iter().any(|known| key.starts_with(known))
         {
@@ -205,6 +218,10 @@ fn admin_cnf(settings: &Settings, address: &Address) -> Result<Zeroizing<String>
         text.push_str(&format!("[client]\n{}", address_lines(address)));
     }
     Ok(text)
+}
+
+fn option_name(line: &str) -> &str {
+    admin::split_key_value(line).0.trim_start_matches("loose-").trim_start_matches("skip-")
 }
 
 impl Mysql {
@@ -335,6 +352,16 @@ impl Server for Mysql {
             ));
         }
         settings.refuse_query_in_file()
+    }
+
+    fn settings_warning(settings: &Settings) -> Option<String> {
+        let remote = settings.servers().find(|address| address.is_remote())?;
+        settings.sslmode.is_none().then(|| {
+            format!(
+                "sslmode is not set, so connections to {remote} use TLS only if the server offers \
+                 it, and do not verify its certificate; set sslmode = \"verify-full\""
+            )
+        })
     }
 
     async fn connect(

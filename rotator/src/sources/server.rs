@@ -106,6 +106,11 @@ pub(super) trait Server: Sized {
         Ok(())
     }
 
+    /// What `rotator check` should say about settings that work.
+    fn settings_warning(_settings: &Settings) -> Option<String> {
+        None
+    }
+
     async fn connect(settings: &Settings, address: &Address)
     -> Result<(Self, ServerInfo), Failure>;
 

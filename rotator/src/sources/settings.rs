@@ -1,7 +1,7 @@
 //! The settings of the built-in database sources.
 
 use std::fmt;
-use std::net::IpAddr;
+use std::net::{IpAddr, Ipv4Addr};
 use std::path::PathBuf;
 
 use serde::Deserialize;
@@ -62,6 +62,14 @@ impl Address {
 
     pub(super) fn is_socket(&self) -> bool {
         self.host.starts_with('/')
+    }
+
+    /// Whether a connection may leave this machine. The database of a Compose project has a
+    /// link-local address on a private bridge.
+    pub(super) fn is_remote(&self) -> bool {
+        let is_link_local =
+            self.host.parse().is_ok_and(|address: Ipv4Addr| address.is_link_local());
+        !self.is_socket() && !self.is_loopback() && !is_link_local
     }
 }
 

@@ -392,6 +392,7 @@ pub(super) async fn list<S: Server>(request: ListRequest) -> Result<CredentialLi
         None => {}
     }
     listed.warnings.extend(pooler_warning(&servers));
+    listed.warnings.extend(S::settings_warning(&settings));
     Ok(listed)
 }
 

@@ -32,9 +32,9 @@ SET @mariadb = VERSION() LIKE '%MariaDB%';
 -- Nobody knows this password.
 SET @native = "{unknown_native}";
 SET @locked = IF(@mariadb, @native, "{unknown_sha2}");
-CREATE TEMPORARY TABLE step (number SERIAL, statement TEXT CHARACTER SET utf8mb4);
+CREATE TEMPORARY TABLE step (number SERIAL PRIMARY KEY, statement TEXT CHARACTER SET utf8mb4);
 -- These two alternate. They get the hosts and rights of {like}.
-CREATE TEMPORARY TABLE pair (name VARCHAR(80) CHARACTER SET ascii COLLATE ascii_bin);
+CREATE TEMPORARY TABLE pair (name VARCHAR(80) CHARACTER SET ascii COLLATE ascii_bin PRIMARY KEY);
 INSERT INTO pair VALUES ('{first}'), ('{second}');
 INSERT INTO step (statement) SELECT CONCAT('CREATE USER IF NOT EXISTS ', QUOTE(name), '@', QUOTE(Host), ' ',
     CASE plugin WHEN 'mysql_native_password' THEN @native WHEN 'ed25519' THEN "IDENTIFIED WITH ed25519 AS '{unknown_ed25519}'" ELSE @locked END,

@@ -1,0 +1,71 @@
+//! The rotator and the delivered option file with Debian 13's MariaDB, whose client verifies
+//! certificates by default. `rotator/tests/servers` has the client of the outer machine.
+
+use keyhole_tests::TestEnv;
+use keyhole_tests::systemd::Systemd;
+
+/// Prints the TLS cipher of a login with the delivered file: by the client, PyMySQL and mysqlclient.
+const CIPHERS: &str = r#"keyhole run --service shop -- sh -ec '
+mariadb --defaults-file=/run/secrets/db -Ne "SHOW STATUS LIKE \"Ssl_cipher\""
+for driver in pymysql MySQLdb; do
+    python3 -c "import $driver; $driver.connect(read_default_file=\"/run/secrets/db\").ping()"
+done'"#;
+
+fn restart_server(machine: &Systemd, settings: &str) {
+    machine.ok(&format!(
+        "printf '[mariadbd]\\nbind-address=10.0.0.1\\n{settings}' > /etc/mysql/mariadb.conf.d/99-test.cnf \
+         && systemctl restart mariadb"
+    ));
+}
+
+#[test]
+#[ignore = "needs root"]
+fn without_sslmode_tls_is_used_where_offered_and_a_demand_for_verification_is_kept() {
+    let test_env = TestEnv::new();
+    let machine = Systemd::boot(&test_env, &[]);
+    machine.ok("ip addr add 10.0.0.1/32 dev lo && keyhole cluster init --advertise 127.0.0.1:7070");
+    restart_server(&machine, "skip-ssl\\ninnodb_force_primary_key=ON");
+    machine.ok("mariadb --skip-ssl -e 'CREATE DATABASE shop; CREATE USER shop IDENTIFIED BY \"old\"; GRANT ALL ON shop.* TO shop'");
+    machine
+        .ok("keyhole rotator add db --source mysql --host 10.0.0.1 --like shop > /tmp/roles.sql");
+    machine.ok("mariadb --skip-ssl < /tmp/roles.sql");
+    let check = || machine.log_in("keyhole rotator check");
+    let checked = check();
+    assert_eq!(checked.code, 0, "{checked:?}");
+    assert!(
+        checked.stderr.contains("sslmode is not set, so connections to 10.0.0.1"),
+        "{checked:?}"
+    );
+
+    machine.ok("systemctl start keyhole-rotator");
+    machine.wait_until("the secret", "keyhole secret inspect db");
+    machine.ok("systemctl stop keyhole-rotator && keyhole service create shop --secret db");
+    let plain = machine.log_in(CIPHERS);
+    assert_eq!((plain.code, plain.stdout.trim()), (0, "Ssl_cipher"), "{plain:?}");
+
+    // As with MySQL, whose server creates a self-signed certificate.
+    machine.ok(
+        "cd /etc/mysql && for name in server other; do openssl req -x509 -newkey rsa:2048 -nodes \
+                -subj /CN=$name -keyout $name.key -out $name.crt; done && chmod 644 server.key",
+    );
+    restart_server(&machine, "ssl-cert=/etc/mysql/server.crt\\nssl-key=/etc/mysql/server.key");
+    let encrypted = machine.log_in(CIPHERS);
+    assert!(encrypted.code == 0 && encrypted.stdout.contains("TLS_"), "{encrypted:?}");
+    assert_eq!(check().code, 0);
+
+    let assert_is_refused = || {
+        let refused = check();
+        assert!(refused.code == 1 && refused.stderr.contains("TLS certificate"), "{refused:?}");
+    };
+    machine.ok("cp /etc/keyhole/rotator.toml /tmp && printf 'sslmode = \"verify-full\"\\n\
+                sslrootcert = \"/etc/mysql/other.crt\"\\n' >> /etc/keyhole/rotator.toml");
+    assert_is_refused();
+
+    machine.ok("cp /tmp/rotator.toml /etc/keyhole");
+    let login =
+        machine.log_in("keyhole run --service rotator -- sh -c 'cat /run/secrets/*'").stdout;
+    machine.ok(&format!(
+        "echo '{login}ssl-ca=/etc/mysql/other.crt' | keyhole secret rotate --wait rotator-db -"
+    ));
+    assert_is_refused();
+}
