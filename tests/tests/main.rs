@@ -17,6 +17,7 @@ mod cli_contract;
 mod cli_terminal;
 mod compose;
 mod compose_database;
+mod compose_hooks;
 mod compose_second_day;
 mod containers;
 mod copies;

@@ -10,6 +10,7 @@ pub(crate) mod containers;
 mod database_settings;
 mod databases;
 pub(crate) mod extension;
+mod hooks;
 mod model;
 mod operator_grants;
 pub(crate) mod project;

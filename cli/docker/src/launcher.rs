@@ -25,10 +25,7 @@ pub(crate) async fn add_to(
     if environment.is_empty() {
         return Ok(());
     }
-    let name = text(&container["Image"]);
-    let image = session.engine.get(&format!("/images/{name}/json")).await?;
-    // Docker's client then pulls the image, and asks again.
-    let image = image.ok_or_else(|| tonic::Status::not_found(format!("No such image: {name}")))?;
+    let image = inspect_image(session, container).await?;
 
     let mut environment = environment.clone();
     for name in env_names(container) {
@@ -52,6 +49,36 @@ pub(crate) async fn add_to(
     mounts.push(json!({"Type": "volume", "Source": volume, "Target": DIRECTORY, "ReadOnly": true}));
     container["HostConfig"]["Mounts"] = mounts.into();
     Ok(())
+}
+
+/// Changes the request for a container that mounts the volumes of `owner`, and so its launcher, so
+/// that it gets the same variables.
+pub(crate) async fn inherit(
+    session: &DockerSession,
+    container: &mut Value,
+    owner: &Value,
+) -> Result<(), Failure> {
+    let Some(launcher) = prefix(owner) else { return Ok(()) };
+    let image = inspect_image(session, container).await?;
+    let launcher = with_overrides(launcher, container);
+    wrap_command(container, &image["Config"], &launcher)
+}
+
+async fn inspect_image(session: &DockerSession, container: &Value) -> Result<Value, Failure> {
+    let name = text(&container["Image"]);
+    let image = session.engine.get(&format!("/images/{name}/json")).await?;
+    // Docker's client then pulls the image, and asks again.
+    Ok(image.ok_or_else(|| tonic::Status::not_found(format!("No such image: {name}")))?)
+}
+
+/// The launcher's command line up to `--`, with options that keep the variables that `request` sets.
+fn with_overrides(launcher: &[Value], request: &Value) -> Vec<Value> {
+    let overrides =
+        Environment { kept: env_names(request).map(str::to_owned).collect(), ..Default::default() };
+    let mut command = launcher.to_vec();
+    command.extend(overrides.to_args().into_iter().map(Value::from));
+    command.push(json!("--"));
+    command
 }
 
 /// The variables that a request for a container or an `exec` sets itself.
@@ -117,13 +144,7 @@ pub(crate) async fn exec(
     let (mut parts, body) = request.into_parts();
     let mut exec = read_json(body).await?;
     if !items(&exec["Cmd"]).is_empty() {
-        let overrides = Environment {
-            kept: env_names(&exec).map(str::to_owned).collect(),
-            ..Default::default()
-        };
-        let mut command = launcher.to_vec();
-        command.extend(overrides.to_args().into_iter().map(Value::from));
-        command.push(json!("--"));
+        let mut command = with_overrides(launcher, &exec);
         command.extend_from_slice(items(&exec["Cmd"]));
         exec["Cmd"] = command.into();
     }

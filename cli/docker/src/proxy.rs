@@ -71,12 +71,9 @@ impl Proxy {
             (&Method::POST, ["containers", id, "start" | "restart"], project) => {
                 containers::start(session, project.as_deref(), id, request).await
             }
-            (&Method::POST, ["containers", "create"], Some(project)) => {
-                containers::create(session, project, request).await
-            }
-            (&Method::POST, ["containers", "create"], None) => match &self.run_secrets {
+            (&Method::POST, ["containers", "create"], project) => match &self.run_secrets {
                 Some(secrets) => secrets.create(session, request).await,
-                None => session.forward(request).await,
+                None => containers::create(session, project.as_deref(), request).await,
             },
             (&Method::DELETE, ["containers", _], Some(project)) => {
                 containers::remove(session, project, request).await

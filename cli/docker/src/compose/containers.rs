@@ -6,10 +6,12 @@ use std::path::{Component, Path};
 use std::sync::Arc;
 
 use axum::extract::Request;
+use axum::http::request::Parts;
 use axum::response::Response;
 use keyhole_terminal::failure::Failure;
 use serde_json::{Value, json};
 
+use super::hooks;
 use super::model::{ComposeService, FILES_LABEL, SERVICE_LABEL, is_one_off, keyhole_name};
 use super::project::ComposeProject;
 use super::source::ValueSource;
@@ -30,14 +32,31 @@ const PATHS_LABEL: &str = "keyhole.files";
 const CONFIG_FILES_LABEL: &str = "com.docker.compose.project.config_files";
 const DIR_LABEL: &str = "com.docker.compose.project.working_dir";
 
-/// Creates a container. If the engine refuses it, the service's grants are restored.
+/// Creates a container. `project` is `None` for commands such as `start`, which create only hooks.
 pub(crate) async fn create(
     session: &DockerSession,
-    project: &ComposeProject,
+    project: Option<&ComposeProject>,
     request: Request,
 ) -> Result<Response, Failure> {
     let (mut parts, body) = request.into_parts();
     let mut container = read_json(body).await?;
+    let owner = hooks::owner(session, &container["Labels"], &container["HostConfig"]).await?;
+    if let Some(owner) = owner {
+        launcher::inherit(session, &mut container, &owner).await?;
+    } else if let Some(project) = project {
+        return create_for_service(session, project, parts, container).await;
+    }
+    let body = replace_body(&mut parts.headers, &container);
+    session.forward(Request::from_parts(parts, body)).await
+}
+
+/// Creates a replica or a one-off container. If the engine refuses it, the service's grants are restored.
+async fn create_for_service(
+    session: &DockerSession,
+    project: &ComposeProject,
+    mut parts: Parts,
+    mut container: Value,
+) -> Result<Response, Failure> {
     let name = text(&container["Labels"][SERVICE_LABEL]).to_owned();
     let is_in_project = container["Labels"][PROJECT_LABEL] == project.model.name;
     let service = if is_in_project { project.model.service(&name)? } else { None };
@@ -108,9 +127,12 @@ pub(crate) async fn start(
         .ok()
         .flatten()
         .unwrap_or_default();
+    let labels = &container["Config"]["Labels"];
+    if let Some(owner) = hooks::owner(session, labels, &container["HostConfig"]).await? {
+        return start_with_values(session, project, &owner, request).await;
+    }
     let response = start_with_values(session, project, &container, request).await?;
-    let database =
-        project.and_then(|project| project.model.database_in(&container["Config"]["Labels"]));
+    let database = project.and_then(|project| project.model.database_in(labels));
     if let Some(database) = database
         && response.status().is_success()
     {

@@ -29,9 +29,12 @@ pub(super) const FILES_LABEL: &str = "keyhole.secrets";
 /// The label of a container with the name of its service in the compose file.
 pub(super) const SERVICE_LABEL: &str = "com.docker.compose.service";
 
+/// Every container of a service has this label, but a hook's container does not.
+pub(super) const ONE_OFF_LABEL: &str = "com.docker.compose.oneoff";
+
 /// Whether `compose run` created the container with these labels.
 pub(super) fn is_one_off(labels: &Value) -> bool {
-    labels["com.docker.compose.oneoff"] == "True"
+    labels[ONE_OFF_LABEL] == "True"
 }
 
 /// A service whose containers read secrets.
