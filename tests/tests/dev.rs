@@ -7,6 +7,7 @@ use std::path::{Path, PathBuf};
 use std::process::{Command, Stdio};
 
 use keyhole_tests::dev::{Dev, Resources, dev_command, kill};
+use keyhole_tests::systemd::Systemd;
 use keyhole_tests::{CommandOutput, Daemon, TestCgroup, TestEnv, cgroup_root, run, wait};
 use rustix::process::{Pid, Signal, kill_process_group};
 
@@ -70,6 +71,41 @@ fn the_command_gets_its_secrets_and_its_exit_code_is_propagated() {
     let output = dev(&["--", "keyhole-no-such-command"]);
     assert_eq!(output.code, 127);
     assert!(output.stderr.contains("keyhole-no-such-command"), "{}", output.stderr);
+}
+
+#[test]
+#[ignore = "needs root"]
+fn the_command_has_its_own_run_secrets_with_or_without_a_real_node() {
+    let test_env = TestEnv::new();
+    let machine = Systemd::boot(&test_env, &[]);
+    let dev = |value: &str, script: &str| {
+        let output = machine
+            .log_in(&format!("printf {value} | keyhole dev --secret pw=- -- sh -ec '{script}'"));
+        assert_eq!((output.code, output.stderr.as_str()), (0, ""));
+        output.stdout
+    };
+    let read = "cat /run/secrets/pw";
+
+    // The instance that has created the mount point exits first.
+    let wait_for = |file| format!("until [ -e /tmp/{file} ]; do sleep 0.1; done");
+    let script = format!("touch /tmp/first; {}; {read}", wait_for("second"));
+    machine.log_in(&format!(
+        "(printf one | keyhole dev --secret pw=- -- sh -ec '{script}'; touch /tmp/exited) >/tmp/said 2>&1 &"
+    ));
+    machine.wait_until("the first instance", "test -e /tmp/first");
+    assert_eq!(machine.ok("ls -A /run/secrets"), "");
+    assert_eq!(dev("two", &format!("touch /tmp/second; {}; {read}", wait_for("exited"))), "two");
+    assert_eq!(machine.ok("cat /tmp/said"), "one");
+    machine.ok("! test -e /run/secrets && ! test -e /run/keyhole-dev");
+
+    machine.start_manager("real");
+    machine.ok("systemctl start keyhole-node && keyhole node status --wait");
+    let mounts = machine.ok("grep fuse /proc/self/mountinfo");
+    let nested = "keyhole service create web --secret source=pw,target=inner >/dev/null 2>&1; \
+                  keyhole run --service web -- cat /run/secrets/inner";
+    assert_eq!(dev("dev", &format!("{nested}; {read}")), "devdev");
+    assert_eq!(machine.ok("grep fuse /proc/self/mountinfo"), mounts);
+    assert_eq!(machine.log_in(&format!("keyhole run --service web -- {read}")).stdout, "real");
 }
 
 #[test]

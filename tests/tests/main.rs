@@ -70,6 +70,7 @@ mod reload;
 mod restart;
 mod rollout;
 mod rotator;
+mod run_user;
 mod sandbox;
 mod semantics_attrs;
 mod semantics_caller;

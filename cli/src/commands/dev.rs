@@ -49,16 +49,16 @@ pub(crate) const EXAMPLES: &str = "Examples:\n  \
     keyhole dev                                                # a shell that is a task\n  \
     keyhole dev --secret db_password=./pw -- ./app --port 80   # a command with a secret\n  \
     keyhole dev --mount /run/secrets < /dev/null               # until Ctrl-C, for other terminals\n\n\
-    The shell or command is a task of the service 'dev'. KEYHOLE_SECRETS is the directory with \
-    its secrets; KEYHOLE_HOST and KEYHOLE_NODE_SOCKET point to its cluster. Everything is in \
-    memory and is discarded on exit.\n\
+    The shell or command is a task of the service 'dev', and finds its secrets in /run/secrets. \
+    For other terminals, KEYHOLE_SECRETS is the node's mount, and KEYHOLE_HOST and \
+    KEYHOLE_NODE_SOCKET point to the cluster. Everything is in memory and is discarded on exit.\n\
     The exit code is that of the command, 125 if keyhole failed, 126 if the command cannot be \
     executed, or 127 if it is not found.";
 
 /// Arguments of `keyhole dev`.
 #[derive(Debug, Args)]
 pub(crate) struct DevArgs {
-    /// Where tasks find their secrets [default: a temporary directory]
+    /// Where tasks find their secrets [default: a temporary directory, and /run/secrets for the command]
     #[arg(long, value_name = "DIR")]
     mount: Option<PathBuf>,
     /// Grant the task a secret read from a file, or - for standard input
@@ -101,9 +101,9 @@ impl DevArgs {
     ) -> Result<(), Failure> {
         // Install the handlers first, so that no signal kills this process before it has cleaned up.
         let mut signals = HandledSignals::install()?;
-        let (env, sweep_failures) = DevEnvironment::create(self.mount.as_deref())?;
-        for failure in sweep_failures {
-            console.warn(&failure.to_string());
+        let (env, warnings) = DevEnvironment::create(self.mount.as_deref())?;
+        for warning in warnings {
+            console.warn(&warning.to_string());
         }
         let global = GlobalOptions {
             host: Some(ManagerAddress::Unix(env.manager_socket())),
@@ -146,7 +146,7 @@ impl DevArgs {
         if io::stdin().is_terminal() {
             console.print(&format!(
                 "{}{}",
-                hints::SHELL_BANNER,
+                hints::shell_banner(env),
                 hints::hint(env, hints::SHELL_HINT)
             ))?;
             let shell = std::env::var_os("SHELL").filter(|shell| !shell.is_empty());

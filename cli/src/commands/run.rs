@@ -1,7 +1,11 @@
 //! `keyhole run`: registers a new cgroup as a task, enters this cgroup, and executes the command.
+//! In a unit that is a task already, an ordinary user only gets the variables.
 //!
 //! Invariant: the command replaces this process, so signals, job control and the exit code are the
 //! command's own. The command inherits no descriptors, limits or signal settings of Keyhole.
+
+mod mounts;
+mod user;
 
 use std::ffi::OsString;
 use std::fs::OpenOptions;
@@ -22,7 +26,6 @@ use keyhole_proto::v1::control_client::ControlClient;
 use keyhole_terminal::console::Console;
 use keyhole_terminal::failure::Failure;
 use rustix::fs::{Access, access};
-use rustix::thread::{set_thread_groups, set_thread_res_gid, set_thread_res_uid};
 use tokio::runtime::Runtime;
 use tonic::transport::Channel;
 
@@ -42,7 +45,7 @@ pub(crate) struct RunArgs {
     /// Service of the task, by name or id
     #[arg(long, value_name = "SERVICE")]
     service: String,
-    /// Run as this numeric user id, without supplementary groups
+    /// Run as this numeric user id, with its HOME and without supplementary groups
     #[arg(long, value_parser = clap::value_parser!(u32).range(..i64::from(u32::MAX)))]
     uid: Option<u32>,
     /// Run as this numeric group id [default: the same as --uid]
@@ -57,6 +60,9 @@ pub(crate) struct RunArgs {
     /// Set variables from a secret file that has NAME=VALUE lines
     #[arg(long, value_name = "TARGET")]
     env_file: Vec<String>,
+    /// Also show the task's files at this directory; 'keyhole dev' sets this
+    #[arg(long, value_name = "DIR", hide = true)]
+    bind_at: Option<PathBuf>,
     /// Command and its arguments
     #[arg(required = true, trailing_var_arg = true, value_name = "COMMAND")]
     command: Vec<OsString>,
@@ -70,6 +76,17 @@ impl RunArgs {
         };
         // Find the program first, so that a mistyped command creates no task.
         let file = find_program(Path::new(program))?;
+        let mut command = Command::new(&file);
+        command.arg0(program).args(arguments);
+        if let Some(uid) = self.uid {
+            user::set_variables(uid, &mut command);
+        }
+
+        let is_root = rustix::process::geteuid().is_root();
+        if !is_root && let Some(mount) = self.mount_of_unit()? {
+            self.prepare_command(&mount, &mut command)?;
+            return Err(cannot_start(&file, &command.exec()));
+        }
 
         // Use only one thread, because the user and the group are changed only for the current
         // thread.
@@ -86,10 +103,18 @@ impl RunArgs {
             let _ = runtime.block_on(node.mount_directory(request));
         }
 
-        let mut command = Command::new(&file);
-        command.arg0(program).args(arguments);
-        let failure = match self.enter(&task).and_then(|()| self.set_variables(&task, &mut command))
+        let mount = Path::new(&task.mount);
+        if let Some(at) = &self.bind_at
+            && let Err(error) = mounts::bind_privately(mount, at)
         {
+            console.warn(&format!(
+                "cannot mount {}: {error}; the secrets are in {}",
+                at.display(),
+                task.mount
+            ));
+        }
+
+        let failure = match enter(&task).and_then(|()| self.prepare_command(mount, &mut command)) {
             Ok(()) => cannot_start(&file, &command.exec()),
             Err(failure) => failure,
         };
@@ -101,12 +126,31 @@ impl RunArgs {
         Err(failure)
     }
 
+    /// Returns the node's mount if this process runs in a unit that has `LoadCredential=` for the
+    /// service. Only root may ask the node, so systemd's credential is the evidence for the service.
+    fn mount_of_unit(&self) -> Result<Option<PathBuf>, Failure> {
+        let Some(credentials) = std::env::var_os("CREDENTIALS_DIRECTORY") else { return Ok(None) };
+        let mut credentials = std::fs::read_dir(credentials).into_iter().flatten().flatten();
+        if !credentials.any(|credential| credential.file_name() == *self.service) {
+            return Ok(None);
+        }
+        mounts::find_own().map(Some).ok_or_else(|| {
+            Failure::new(format!(
+                "this unit has the credential {}, but cannot see its secrets; see \"systemd units\" in \
+                 docs/reference/containers.md",
+                self.service
+            ))
+        })
+    }
+
     async fn register(
         &self,
         global: &GlobalOptions,
         console: &mut Console,
     ) -> Result<(ControlClient<Channel>, v1::NodeTask), Failure> {
-        let mut node = connection::node_waiting(&global.node_socket, self.wait).await?;
+        let mut node = connection::node_waiting(&global.node_socket, self.wait)
+            .await
+            .map_err(|failure| self.add_unit_remedy(failure))?;
         let request =
             v1::RunTaskRequest { service: self.service.clone(), wait_millis: millis(self.wait) };
         let task = console
@@ -117,30 +161,25 @@ impl RunArgs {
         Ok((node, task))
     }
 
-    /// Enters the cgroup, then changes the user. The cgroup comes first, because only root can
-    /// enter it.
-    fn enter(&self, task: &v1::NodeTask) -> Result<(), Failure> {
-        let procs = Path::new(&task.cgroup).join("cgroup.procs");
-        OpenOptions::new()
-            .write(true)
-            .open(&procs)
-            .and_then(|mut file| file.write_all(b"0"))
-            .map_err(|error| {
-                Failure::new(format!(
-                    "cannot enter the task's cgroup {}: {error}; run this as root",
-                    task.cgroup
-                ))
-            })?;
-        self.become_user().map_err(|error| {
-            Failure::new(format!("cannot change to --uid and --gid: {error}; run this as root"))
-        })
+    fn add_unit_remedy(&self, failure: Failure) -> Failure {
+        // systemd sets this variable in every unit.
+        if rustix::process::geteuid().is_root() || std::env::var_os("INVOCATION_ID").is_none() {
+            return failure;
+        }
+        failure.with_details([format!(
+            "in a unit with User=, add: LoadCredential={}:/run/keyhole/credentials.sock",
+            self.service
+        )])
     }
 
-    /// Reads the files as the task's own process, so that it is recorded as the reader and file
-    /// permissions apply.
-    fn set_variables(&self, task: &v1::NodeTask, command: &mut Command) -> Result<(), Failure> {
+    /// Changes the user, and then reads the files as the task's own process, so that it is recorded
+    /// as the reader and file permissions apply.
+    fn prepare_command(&self, mount: &Path, command: &mut Command) -> Result<(), Failure> {
+        user::switch(self.uid, self.gid).map_err(|error| {
+            Failure::new(format!("cannot change to --uid and --gid: {error}; run this as root"))
+        })?;
         let target = |arg: &str| {
-            let below = Path::new(arg).strip_prefix(&task.mount).ok().and_then(Path::to_str);
+            let below = Path::new(arg).strip_prefix(mount).ok().and_then(Path::to_str);
             below.unwrap_or(arg).parse::<Target>().map(|target| target.to_string())
         };
         let mut environment = Environment::default();
@@ -156,24 +195,21 @@ impl RunArgs {
                 .map_err(|error| Failure::usage(format!("--env: {error}")))?;
             environment.variables.push(variable);
         }
-        environment.apply(Path::new(&task.mount), command).map_err(Failure::new)
+        environment.apply(mount, command).map_err(Failure::new)
     }
+}
 
-    /// Sets the given user and group, and drops all other groups. The real, effective and saved ids
-    /// all change, so that the command cannot change back.
-    fn become_user(&self) -> io::Result<()> {
-        let Some(gid) = self.gid.or(self.uid) else {
-            return Ok(());
-        };
-        let group = rustix::fs::Gid::from_raw(gid);
-        set_thread_groups(&[group])?;
-        set_thread_res_gid(group, group, group)?;
-        if let Some(uid) = self.uid {
-            let user = rustix::fs::Uid::from_raw(uid);
-            set_thread_res_uid(user, user, user)?;
-        }
-        Ok(())
-    }
+/// Enters the task's cgroup, which only root can do.
+fn enter(task: &v1::NodeTask) -> Result<(), Failure> {
+    let procs = Path::new(&task.cgroup).join("cgroup.procs");
+    let entered =
+        OpenOptions::new().write(true).open(&procs).and_then(|mut file| file.write_all(b"0"));
+    entered.map_err(|error| {
+        Failure::new(format!(
+            "cannot enter the task's cgroup {}: {error}; run this as root",
+            task.cgroup
+        ))
+    })
 }
 
 /// A node reports an unknown service and an unmet constraint with the same code, so the remedy

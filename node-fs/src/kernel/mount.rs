@@ -21,7 +21,7 @@ use rustix::mount::{
 use crate::kernel::mountinfo::{self, MountEntry};
 
 /// The type of all mounts of Keyhole nodes, as `/proc/self/mountinfo` shows it.
-pub(crate) const FS_TYPE: &str = "fuse.keyhole";
+pub const FS_TYPE: &str = "fuse.keyhole";
 const INIT_TIMEOUT: Duration = Duration::from_secs(5);
 /// How long the supervisor may take to attach the mount after the worker is ready.
 const ATTACH_TIMEOUT: Duration = Duration::from_millis(900);

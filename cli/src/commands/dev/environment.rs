@@ -36,6 +36,10 @@ const KILL_TIMEOUT: Duration = Duration::from_secs(10);
 const KILL_INTERVAL: Duration = Duration::from_secs(1);
 const TMPFS_MAGIC: rustix::fs::FsWord = 0x0102_1994;
 const MAX_INSTANCES: u32 = 10_000;
+/// Where tasks find their secrets in production.
+const STANDARD_MOUNT: &str = "/run/secrets";
+/// This file in the shared directory records that an instance has created [`STANDARD_MOUNT`].
+const STANDARD_MOUNT_MARKER: &str = "created-mount-point";
 
 fn io_failure(action: &str, path: &Path) -> impl FnOnce(io::Error) -> Failure {
     let context = format!("cannot {action} {}", path.display());
@@ -104,6 +108,28 @@ impl BaseDir {
             }
         }
         Ok(failures)
+    }
+
+    /// Creates [`STANDARD_MOUNT`] if it is missing. All instances mount on this one directory, each
+    /// in its own namespace.
+    fn create_standard_mount_point(&self) -> io::Result<()> {
+        match DirBuilder::new().mode(0o755).create(STANDARD_MOUNT) {
+            Err(error) if error.kind() == io::ErrorKind::AlreadyExists => Ok(()),
+            created => created.and_then(|()| fs::write(self.path.join(STANDARD_MOUNT_MARKER), "")),
+        }
+    }
+
+    /// Removes what the instances share, unless one is left. Removing a mount point earlier would
+    /// detach its mounts in all namespaces.
+    fn remove_if_unused(self) {
+        let mut entries = fs::read_dir(&self.path).into_iter().flatten().flatten();
+        if entries.all(|entry| entry.file_name() == STANDARD_MOUNT_MARKER)
+            && fs::remove_file(self.path.join(STANDARD_MOUNT_MARKER)).is_ok()
+        {
+            // This fails, as it should, if a node has mounted there since.
+            let _ = fs::remove_dir(STANDARD_MOUNT);
+        }
+        let _ = fs::remove_dir(&self.path);
     }
 
     /// Creates a directory and a cgroup with the first number that is free for both.
@@ -279,22 +305,37 @@ pub(super) struct DevEnvironment {
     claim: Claim,
     cgroup: PathBuf,
     mount: PathBuf,
+    /// Where the task sees its files besides `mount`.
+    bind_at: Option<&'static str>,
 }
 
 impl DevEnvironment {
     /// Cleans up after killed instances, then creates this instance's directory and cgroup. Also
-    /// returns the errors of the cleanup.
+    /// returns the errors that are not fatal.
     pub(super) fn create(mount: Option<&Path>) -> Result<(Self, Vec<Failure>), Failure> {
         let cgroups = CgroupRoot::find().map_err(Failure::new)?;
         let base = BaseDir::lock_default()?;
-        let sweep_failures = base.sweep()?;
+        let mut warnings = base.sweep()?;
         let claim = base.claim(&cgroups)?;
+        let mut bind_at = None;
+        if mount.is_none() {
+            match base.create_standard_mount_point() {
+                Ok(()) => bind_at = Some(STANDARD_MOUNT),
+                Err(error) => warnings.push(Failure::new(format!(
+                    "cannot create {STANDARD_MOUNT}: {error}; the secrets are in $KEYHOLE_SECRETS"
+                ))),
+            }
+        }
         drop(base);
         let cgroup = claim.record.cgroup.as_ref().map(|(path, _)| path.clone());
-        let mut env =
-            Self { mount: claim.dir.join("secrets"), cgroup: cgroup.unwrap_or_default(), claim };
+        let mut env = Self {
+            mount: claim.dir.join("secrets"),
+            cgroup: cgroup.unwrap_or_default(),
+            claim,
+            bind_at,
+        };
         match env.populate(mount) {
-            Ok(()) => Ok((env, sweep_failures)),
+            Ok(()) => Ok((env, warnings)),
             Err(failure) => env.remove().and(Err(failure)),
         }
     }
@@ -349,6 +390,11 @@ impl DevEnvironment {
         &self.mount
     }
 
+    /// Where the shell or the command also finds its secrets, unless `--mount` was given.
+    pub(super) fn bind_at(&self) -> Option<&'static str> {
+        self.bind_at
+    }
+
     /// The path of a file that only root can reach.
     pub(super) fn private_path(&self, name: &str) -> PathBuf {
         self.claim.dir.join("private").join(name)
@@ -393,8 +439,7 @@ impl DevEnvironment {
         self.claim.release_resources()?;
         let base = BaseDir::lock_default()?;
         self.claim.remove_dir()?;
-        // This fails, as it should, while another instance has a subdirectory.
-        let _ = fs::remove_dir(&base.path);
+        base.remove_if_unused();
         Ok(())
     }
 }

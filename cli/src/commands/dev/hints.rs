@@ -6,15 +6,24 @@ use keyhole_terminal::text::shell_quote;
 
 use super::environment::DevEnvironment;
 
-/// Text above the hint when a shell runs.
-pub(super) const SHELL_BANNER: &str = "This shell is a task of the service 'dev', with a \
-    temporary manager and node that stop when you exit.\n";
 /// Additional line in the hint when a shell runs.
 pub(super) const SHELL_HINT: &str =
     "  keyhole service update dev --secret-add db_password        # lets this shell read it too\n";
 /// Text above the hint when neither a shell nor a command runs.
 pub(super) const SERVING_BANNER: &str =
     "A manager and a node run until Ctrl-C; then all their data is removed.\n";
+
+/// Text above the hint when a shell runs.
+pub(super) fn shell_banner(env: &DevEnvironment) -> String {
+    let mut banner =
+        "This shell is a task of the service 'dev', with a temporary manager and node \
+        that stop when you exit.\n"
+            .to_owned();
+    if let Some(at) = env.bind_at() {
+        banner += &format!("In this shell, {at} shows the same files as the directory below.\n");
+    }
+    banner
+}
 
 /// The hint about what to type next. `more` has additional lines for the shell.
 pub(super) fn hint(env: &DevEnvironment, more: &str) -> String {

@@ -99,6 +99,10 @@ pub(super) fn spawn_task(
 ) -> Result<Child, Failure> {
     let mut command = dev_part(env, &["--kill", "--", "run", "--service", service, "--"]);
     command.args(args).env("PATH", search_path());
+    if let Some(at) = env.bind_at() {
+        // As a variable, it also applies to each `keyhole run` in the shell.
+        command.env("KEYHOLE_RUN_BIND_AT", at);
+    }
     command.spawn().map_err(|error| Failure::new(format!("cannot start the command: {error}")))
 }
 
