@@ -1,6 +1,7 @@
 //! All cross-process tests are one program with a module for each file. So cargo links only one
 //! program. `scripts/test --test system disk::` runs the tests of one file, here `disk.rs`.
 
+mod applications;
 mod apply;
 mod audit;
 mod audit_questions;
