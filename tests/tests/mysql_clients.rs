@@ -53,11 +53,17 @@ fn without_sslmode_tls_is_used_where_offered_and_a_demand_for_verification_is_ke
     assert!(encrypted.code == 0 && encrypted.stdout.contains("TLS_"), "{encrypted:?}");
     assert_eq!(check().code, 0);
 
+    machine.ok("cp /etc/keyhole/rotator.toml /tmp && echo 'sslmode = \"require\"' >> /etc/keyhole/rotator.toml");
+    machine.ok("systemctl start keyhole-rotator && keyhole secret rotate --now db && systemctl stop keyhole-rotator");
+    let required = machine.log_in(CIPHERS);
+    assert!(required.stdout.contains("TLS_"), "{required:?}");
+    assert!(required.stderr.contains("DuplicateSectionError"), "PyMySQL would not use TLS");
+
     let assert_is_refused = || {
         let refused = check();
         assert!(refused.code == 1 && refused.stderr.contains("TLS certificate"), "{refused:?}");
     };
-    machine.ok("cp /etc/keyhole/rotator.toml /tmp && printf 'sslmode = \"verify-full\"\\n\
+    machine.ok("cp /tmp/rotator.toml /etc/keyhole && printf 'sslmode = \"verify-full\"\\n\
                 sslrootcert = \"/etc/mysql/other.crt\"\\n' >> /etc/keyhole/rotator.toml");
     assert_is_refused();
 

@@ -162,8 +162,7 @@ fn mariadb_group(sslmode: Option<SslMode>) -> &'static str {
     }
 }
 
-/// The value of a secret, which is a file such as `my.cnf`. No group appears twice, because PyMySQL
-/// would refuse the file.
+/// The value of a secret, which is a file such as `my.cnf`.
 fn my_cnf(settings: &Settings, address: &Address, login: &Login) -> String {
     // In [client], programs such as mysqldump would refuse the database.
     let dbname = settings
@@ -173,8 +172,11 @@ fn my_cnf(settings: &Settings, address: &Address, login: &Login) -> String {
         .unwrap_or_default();
     let connection = address_lines(address) + &tls_lines(settings);
     let mariadb = mariadb_group(settings.sslmode);
+    // PyMySQL ignores a demand for TLS in this file, and would connect in plain text. It refuses a
+    // file that repeats a group.
+    let repeated = if settings.has_tls() { "[client]\n" } else { "" };
     format!(
-        "[client]\n{connection}user={}\npassword=\"{}\"\n{mariadb}{dbname}",
+        "[client]\n{connection}user={}\npassword=\"{}\"\n{mariadb}{repeated}{dbname}",
         login.user, *login.password
     )
 }
