@@ -290,3 +290,26 @@ fn the_rotation_survives_a_reboot() {
     project.rotate();
     project.wait_for_clean_status();
 }
+
+#[test]
+#[ignore = "needs root"]
+fn a_rotation_says_why_it_cannot_restart_a_container_and_then_continues() {
+    let test_env = TestEnv::new();
+    let project = Project::new(Systemd::boot(&test_env, &[]), &POSTGRES);
+    let machine = &project.0;
+    project.compose("up -d");
+    project.wait_until_serving();
+
+    machine.ok("mv /run/docker.sock /run/hidden.sock");
+    machine.ok("(keyhole secret rotate shop_db_login; echo exit code $?) >/tmp/said 2>&1 &");
+    let wait_for = |text: &str| {
+        wait::until_within(STEP_TIMEOUT, text, || {
+            let said = machine.run("cat /tmp/said").stdout;
+            said.contains(text).then_some(()).ok_or(said)
+        });
+    };
+    wait_for("is not restarted while its state is unknown: the node finds no Docker engine");
+    machine.ok("mv /run/hidden.sock /run/docker.sock");
+    wait_for("exit code 0");
+    project.wait_until_serving();
+}

@@ -146,6 +146,7 @@ struct RotationWatch {
     /// Since when `last_problem` has been withheld.
     withheld_since: Option<Instant>,
     warned_no_rotator: bool,
+    restart_warnings: BTreeSet<String>,
     /// Programs that still had the old version when `--now` revoked it.
     locked_out: Vec<String>,
 }
@@ -170,6 +171,7 @@ impl RotationWatch {
             last_problem: String::new(),
             withheld_since: None,
             warned_no_rotator: false,
+            restart_warnings: BTreeSet::new(),
             locked_out: Vec::new(),
         }
     }
@@ -295,11 +297,13 @@ impl RotationWatch {
         Ok(())
     }
 
-    /// Returns an error if a failed rollout keeps the old credential from being revoked.
+    /// Returns an error if a failed rollout keeps the old credential from being revoked, and warns
+    /// once of each task that cannot be restarted.
     async fn check_rollouts(
-        &self,
+        &mut self,
         rotation: &v1::RotationInfo,
         manager: &mut ManagerClient,
+        console: &mut Console,
     ) -> Result<(), Failure> {
         let name = &self.name;
         // Before delivery, a failed rollout blocks the rotation only if it keeps the other role busy.
@@ -307,6 +311,13 @@ impl RotationWatch {
         if !self.revoke_immediately && (self.new_version.is_some() || is_other_role_busy) {
             let secret = v1::SecretChanged { id: rotation.secret.clone(), ..Default::default() };
             let secret_rollouts = rollouts(manager, &[secret]).await?.into_inner().rollouts;
+            for rollout in &secret_rollouts {
+                if let Some(warning) = &rollout.restart_warning
+                    && self.restart_warnings.insert(warning.clone())
+                {
+                    console.warn(&format!("{}: {warning}", rollout.service));
+                }
+            }
             if let Some(failed) =
                 secret_rollouts.into_iter().find(|rollout| rollout.phase() == Phase::Failed)
             {
@@ -325,12 +336,12 @@ impl RotationWatch {
     /// Checks whether further waiting is pointless. Fails if the rotation is blocked, and returns
     /// true if only a login with the new credential is outstanding.
     async fn check_stalled(
-        &self,
+        &mut self,
         rotation: &v1::RotationInfo,
         manager: &mut ManagerClient,
         console: &mut Console,
     ) -> Result<bool, Failure> {
-        self.check_rollouts(rotation, manager).await?;
+        self.check_rollouts(rotation, manager, console).await?;
 
         let name = &self.name;
         let rotator = manager
