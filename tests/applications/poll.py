@@ -1,4 +1,4 @@
-"""Polls URLs, and prints how many of them serve a text whenever that number changes: client.py TEXT URL..."""
+"""Polls URLs, and prints how many of them serve a text whenever that number changes: poll.py TEXT URL..."""
 
 import http.client
 import sys

@@ -25,8 +25,8 @@ struct Site(Systemd);
 impl Site {
     fn boot(test_env: &TestEnv, units: &[(&str, &str)]) -> Self {
         let machine = Systemd::boot(test_env, units);
-        let client = include_str!("../applications/client.py");
-        fs::write(machine.dir().join("client.py"), client).unwrap();
+        let client = include_str!("../applications/poll.py");
+        fs::write(machine.dir().join("poll.py"), client).unwrap();
         machine.ok("keyhole cluster init --advertise 127.0.0.1:7070");
         machine.ok("keyhole cluster backup -r $(age-keygen | age-keygen -y) /tmp/backup.age");
         Self(machine)
@@ -55,7 +55,7 @@ impl Site {
             self.wait_for(&format!("curl -fsS {url} | grep '{text}'"));
         }
         self.0.ok(&format!(
-            "systemd-run -p StandardOutput=file:/tmp/test/serving python3 /tmp/test/client.py '{text}' {}",
+            "systemd-run -p StandardOutput=file:/tmp/test/serving python3 /tmp/test/poll.py '{text}' {}",
             urls.join(" ")
         ));
         self.wait_for("test -s /tmp/test/serving");
