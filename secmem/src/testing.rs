@@ -10,7 +10,9 @@ use std::process::{Command, Output};
 /// cannot be read, for example because nothing is mapped there.
 pub(crate) fn memory_at(address: usize, len: usize) -> Vec<u8> {
     let memory = fs::File::open("/proc/self/mem").unwrap();
-    let mut bytes = vec![0; len];
+    // A buffer of the same size could be the freed block that the caller wants to read.
+    let mut bytes = Vec::with_capacity(len + 4096);
+    bytes.resize(len, 0);
     match memory.read_at(&mut bytes, address as u64) {
         Ok(read) => bytes.truncate(read),
         Err(_) => bytes.clear(),
