@@ -215,12 +215,13 @@ fn file_stat(stat: &rfs::Stat) -> FileStat {
         dev: stat.st_dev,
         ino: stat.st_ino,
         mode: stat.st_mode,
-        nlink: stat.st_nlink,
+        // The widths of this field and of `st_blksize` depend on the architecture.
+        nlink: stat.st_nlink as _,
         uid: stat.st_uid,
         gid: stat.st_gid,
         size: stat.st_size,
         blocks: stat.st_blocks,
-        block_size: stat.st_blksize,
+        block_size: stat.st_blksize as _,
         times: [
             time(stat.st_atime, stat.st_atime_nsec),
             time(stat.st_mtime, stat.st_mtime_nsec),
