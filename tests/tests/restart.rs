@@ -207,7 +207,13 @@ fn a_container_that_cannot_be_inspected_is_unknown_and_restarts_once_it_can() {
     systemd.ok("echo two | keyhole secret rotate pw -");
     let reason = "is not restarted while its state is unknown: the node finds no Docker engine";
     systemd.wait_until("the report", &format!("keyhole status --format json | grep '{reason}'"));
-    let rotated = systemd.run("echo three | keyhole secret rotate pw -");
+    // A busy node gets the change only after the manager has answered the CLI.
+    let rotated = systemd.run(
+        "systemctl kill -s STOP keyhole-node
+         (until [ $(keyhole secret inspect -f '{{.CurrentVersion}}' pw) = 3 ]; do :; done
+          systemctl kill -s CONT keyhole-node) &
+         echo three | keyhole secret rotate pw -",
+    );
     assert!(rotated.code == 0 && rotated.stderr.contains(reason), "{rotated:?}");
     let waited = systemd.run("keyhole secret status --wait=read --wait-timeout 1s pw");
     assert!(waited.code == 1 && waited.stderr.contains(reason), "{waited:?}");
@@ -218,4 +224,9 @@ fn a_container_that_cannot_be_inspected_is_unknown_and_restarts_once_it_can() {
     wait_for_log(&systemd, "log", "one stop three");
     let rotated = systemd.run("echo four | keyhole secret rotate pw -");
     assert_eq!((rotated.code, rotated.stderr.contains("restart")), (0, false), "{rotated:?}");
+
+    systemd.ok("systemctl kill -s STOP keyhole-node");
+    let rotated = systemd.run("echo five | keyhole secret rotate pw -");
+    systemd.ok("systemctl kill -s CONT keyhole-node");
+    assert!(rotated.code == 0 && rotated.stderr.contains("has not answered"), "{rotated:?}");
 }

@@ -9,7 +9,7 @@ use keyhole_client::secrets::rollouts;
 use keyhole_proto::v1;
 use keyhole_terminal::console::Console;
 use keyhole_terminal::failure::Failure;
-use tokio::time::{Instant, timeout_at};
+use tokio::time::{Instant, sleep, timeout_at};
 
 use super::read_wait;
 
@@ -53,6 +53,9 @@ impl FromStr for WaitFor {
 }
 
 const PROGRESS_INTERVAL: Duration = Duration::from_millis(500);
+/// How long a change that restarts tasks waits for the nodes to say whether they can.
+const REPORT_TIMEOUT: Duration = Duration::from_secs(5);
+const REPORT_INTERVAL: Duration = Duration::from_millis(100);
 /// The most nodes that a progress line names.
 const MAX_LISTED_NODES: usize = 5;
 /// The longest wait is 100 years. The sum of a larger limit and the current time could overflow.
@@ -201,18 +204,38 @@ async fn warn_of_skipped_restarts(
     console: &mut Console,
     changed: &[v1::SecretChanged],
 ) {
-    match rollouts(manager, changed).await {
-        Ok(list) => {
-            for rollout in list.into_inner().rollouts {
-                if let Some(warning) = rollout.restart_warning {
-                    console.warn(&format!("{}: {warning}", rollout.service));
-                }
-            }
+    let cannot_check = |cause: String| {
+        format!("cannot check whether all tasks can be restarted: {cause}; see 'keyhole status'")
+    };
+    let rollouts = match reported_rollouts(manager, changed).await {
+        Ok(rollouts) => rollouts,
+        Err(failure) => return console.warn(&cannot_check(failure.to_string())),
+    };
+    for rollout in rollouts {
+        let silence = rollout
+            .silent_node
+            .map(|hostname| cannot_check(format!("node {hostname} has not answered")));
+        if let Some(warning) = rollout.restart_warning.or(silence) {
+            console.warn(&format!("{}: {warning}", rollout.service));
         }
-        Err(status) => console.warn(&format!(
-            "cannot check whether all tasks can be restarted: {}; see 'keyhole status'",
-            Failure::from(status)
-        )),
+    }
+}
+
+/// The rollouts of a change. A node reports on its tasks only once it has the change, so this waits
+/// for the nodes, but no longer than [`REPORT_TIMEOUT`].
+async fn reported_rollouts(
+    manager: &mut ManagerClient,
+    changed: &[v1::SecretChanged],
+) -> Result<Vec<v1::RolloutInfo>, Failure> {
+    let deadline = Instant::now() + REPORT_TIMEOUT;
+    loop {
+        let rollouts = rollouts(manager, changed).await?.into_inner().rollouts;
+        if rollouts.iter().all(|rollout| rollout.silent_node.is_none())
+            || Instant::now() >= deadline
+        {
+            return Ok(rollouts);
+        }
+        sleep(REPORT_INTERVAL).await;
     }
 }
 

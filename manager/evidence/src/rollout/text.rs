@@ -107,10 +107,7 @@ impl<'a> Report<'a> {
     /// Notes about the tasks that the rollout skips.
     pub fn notes(&self) -> Vec<String> {
         let Inputs { state, service, observed, .. } = self.inputs;
-        let mut notes = Vec::new();
-        if let Some(replica) = self.unrestartable().next() {
-            notes.push(self.explain_not_restarted(replica));
-        }
+        let mut notes = Vec::from_iter(self.restart_warning());
         let offline = observed
             .offline
             .iter()
@@ -133,19 +130,14 @@ impl<'a> Report<'a> {
         notes
     }
 
-    /// Why a replica will not be restarted for the latest change. Unlike [`Self::notes`], this also
-    /// covers a replica whose node is still receiving the change.
+    /// Why a replica will not be restarted for the latest change.
     pub fn restart_warning(&self) -> Option<String> {
-        let Inputs { service, rollout, observed, .. } = self.inputs;
-        if !service.spec.is_paced() {
-            return None;
-        }
-        let replica = observed.replicas.iter().find(|replica| {
-            let awaits_change =
-                replica.has_read && replica.receipt.revision < rollout.change.revision;
-            (replica.is_outdated || awaits_change) && self.inputs.cannot_restart(replica)
-        })?;
-        Some(self.explain_not_restarted(replica))
+        self.unrestartable().next().map(|replica| self.explain_not_restarted(replica))
+    }
+
+    /// The host name of a connected node that has not reported on the latest change yet.
+    pub fn silent_node(&self) -> Option<String> {
+        self.inputs.observed.unresponsive.first().map(|node| self.hostname(*node))
     }
 
     fn unrestartable(&self) -> impl Iterator<Item = &'a Replica> {

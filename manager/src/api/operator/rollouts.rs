@@ -137,6 +137,7 @@ fn info(scoped: ScopedState<'_>, observed: &ObservedRollout) -> Option<v1::Rollo
         advice: report.advice(),
         notes: report.notes(),
         restart_warning: report.restart_warning(),
+        silent_node: report.silent_node(),
         canary_doubts: doubts.collect(),
         is_paused: report.assessment.progress.pause.is_some(),
         ..info
