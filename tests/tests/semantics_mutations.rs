@@ -235,7 +235,9 @@ fn s52() {
     for flags in [libc::O_TRUNC, libc::O_WRONLY | libc::O_TRUNC] {
         assert_eq!(user.open(&pw, flags), Err(EROFS), "{flags:#o}");
     }
-    assert_eq!(user.call(ProbeRequest::Truncate(pw.clone(), 0)), Err(EACCES));
+    // The order of the kernel's two checks depends on its version.
+    let truncated = user.call(ProbeRequest::Truncate(pw.clone(), 0));
+    assert!([Err(EACCES), Err(EROFS)].contains(&truncated), "{truncated:?}");
     assert_eq!(user.access(&pw, libc::W_OK), Err(EACCES));
     for request in [
         ProbeRequest::Unlink(pw.clone()),

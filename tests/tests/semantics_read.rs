@@ -2,6 +2,7 @@
 
 use keyhole_tests::{EACCES, EINVAL, ENXIO, Machine, ProbeRequest, ProbeResponse, in_both_views};
 use libc::{MAP_PRIVATE, MAP_SHARED, PROT_READ, PROT_WRITE};
+use rustix::param::page_size;
 
 /// Test data that contains every byte value, and no two equal blocks.
 fn bytes(len: usize) -> Vec<u8> {
@@ -116,18 +117,17 @@ fn s27_mmap() {
 
 fn s27() {
     let machine = Machine::start();
-    let want = bytes(5000);
+    let page = page_size();
+    let size = page + 1000;
+    let want = bytes(size);
     let task = machine.web(&want);
     let fd = task.open(machine.secret_path("pw"), libc::O_RDONLY).unwrap();
     for sharing in [MAP_PRIVATE, MAP_SHARED] {
-        let map = task.mmap(fd, 3 * 4096, PROT_READ, sharing).unwrap();
-        assert_eq!(task.peek(map, 0, 5000), ProbeResponse::Bytes(want.clone()));
-        assert_eq!(
-            task.peek(map, 5000, 3192),
-            ProbeResponse::Bytes(vec![0; 3192]),
-            "filled with zeros"
-        );
-        assert_eq!(task.peek(map, 8192, 1), ProbeResponse::Signal(libc::SIGBUS));
+        let map = task.mmap(fd, 3 * page, PROT_READ, sharing).unwrap();
+        assert_eq!(task.peek(map, 0, size), ProbeResponse::Bytes(want.clone()));
+        let rest = 2 * page - size;
+        assert_eq!(task.peek(map, size, rest), ProbeResponse::Bytes(vec![0; rest]), "zeros");
+        assert_eq!(task.peek(map, 2 * page, 1), ProbeResponse::Signal(libc::SIGBUS));
     }
     assert_eq!(task.mmap(fd, 4096, PROT_READ | PROT_WRITE, MAP_SHARED), Err(EACCES));
     let own = task.mmap(fd, 4096, PROT_READ | PROT_WRITE, MAP_PRIVATE).unwrap();

@@ -10,12 +10,13 @@ use libc::{
     IN_ALL_EVENTS, IN_CLOSE_WRITE, IN_CREATE, IN_DELETE, IN_DELETE_SELF, IN_MODIFY, IN_MOVE,
     IN_MOVED_TO, IN_OPEN, MAP_PRIVATE, MAP_SHARED, O_RDONLY, PROT_READ, PROT_WRITE,
 };
+use rustix::param::page_size;
 use rustix::process::Signal;
 
 /// A value of three pages, all filled with the byte `mark`. So each page shows to which version it
 /// belongs.
 fn pages(mark: u8) -> Vec<u8> {
-    vec![mark; 3 * 4096]
+    vec![mark; 3 * page_size()]
 }
 
 fn wait_until_revoked(machine: &Machine, probe: &Probe, fd: Fd) {
@@ -134,8 +135,8 @@ fn s60() {
     let machine = Machine::start();
     let task = machine.web(pages(b'1'));
     let fd = task.open(machine.secret_path("pw"), O_RDONLY).unwrap();
-    let shared = task.mmap(fd, 3 * 4096, PROT_READ, MAP_SHARED).unwrap();
-    let private = task.mmap(fd, 3 * 4096, PROT_READ, MAP_PRIVATE).unwrap();
+    let shared = task.mmap(fd, 3 * page_size(), PROT_READ, MAP_SHARED).unwrap();
+    let private = task.mmap(fd, 3 * page_size(), PROT_READ, MAP_PRIVATE).unwrap();
     task.close(fd);
     assert_eq!(
         task.peek(shared, 0, 1),
@@ -144,7 +145,7 @@ fn s60() {
     );
     machine.rotate("pw", pages(b'2'));
     for map in [shared, private] {
-        assert_eq!(task.peek(map, 0, 3 * 4096), ProbeResponse::Bytes(pages(b'1')));
+        assert_eq!(task.peek(map, 0, 3 * page_size()), ProbeResponse::Bytes(pages(b'1')));
     }
     assert_eq!(task.slurp(machine.secret_path("pw")), Ok(pages(b'2')));
 }
@@ -300,20 +301,20 @@ fn s66() {
     let machine = Machine::start();
     let task = machine.web(pages(b'1'));
     let fd = task.open(machine.secret_path("pw"), O_RDONLY).unwrap();
-    let shared = task.mmap(fd, 3 * 4096, PROT_READ, MAP_SHARED).unwrap();
-    let own = task.mmap(fd, 3 * 4096, PROT_READ | PROT_WRITE, MAP_PRIVATE).unwrap();
+    let shared = task.mmap(fd, 3 * page_size(), PROT_READ, MAP_SHARED).unwrap();
+    let own = task.mmap(fd, 3 * page_size(), PROT_READ | PROT_WRITE, MAP_PRIVATE).unwrap();
     for map in [shared, own] {
-        assert_eq!(task.peek(map, 0, 3 * 4096), ProbeResponse::Bytes(pages(b'1')));
+        assert_eq!(task.peek(map, 0, 3 * page_size()), ProbeResponse::Bytes(pages(b'1')));
     }
     task.call(ProbeRequest::Poke(own, 10, b'x')).unwrap();
     machine.update("web", &["--secret-rm", "pw"]);
     wait_until_revoked(&machine, &task, fd);
     for page in 0..3 {
-        let at = page * 4096;
+        let at = page * page_size();
         assert_eq!(task.peek(shared, at, 1), ProbeResponse::Signal(libc::SIGBUS), "page {page}");
     }
     assert_eq!(task.peek(own, 9, 3), ProbeResponse::Bytes(b"1x1".to_vec()), "written: its own");
-    assert_eq!(task.peek(own, 4096, 1), ProbeResponse::Signal(libc::SIGBUS), "not written");
+    assert_eq!(task.peek(own, page_size(), 1), ProbeResponse::Signal(libc::SIGBUS), "not written");
 }
 
 #[test]
