@@ -41,6 +41,8 @@ struct Order {
     error: Option<String>,
     /// After a mere signal, a workload is down until its restart policy acts.
     is_signal: bool,
+    /// Whether a survey has found the workload down after the restart.
+    was_down: bool,
     last_mentioned: Instant,
 }
 
@@ -96,10 +98,7 @@ impl RestartOrders {
                 fail(None);
             } else if let Some(started) = started {
                 started.last_mentioned = Instant::now();
-                let is_done = started.thread.is_none() && !started.is_signal;
-                if is_done
-                    && let Some(reason) = started.error.clone().or_else(|| state.down_reason())
-                {
+                if let Some(reason) = started.failure(state.down_reason()) {
                     fail(Some(reason));
                 }
             } else if request.may_act
@@ -140,7 +139,13 @@ impl RestartOrders {
         }
         let is_signal = matches!(action, Action::Signal { .. });
         let thread = Builder::new().name("restart".to_owned()).spawn(move || action.run())?;
-        Ok(Order { thread: Some(thread), error: None, is_signal, last_mentioned: Instant::now() })
+        Ok(Order {
+            thread: Some(thread),
+            error: None,
+            is_signal,
+            was_down: false,
+            last_mentioned: Instant::now(),
+        })
     }
 
     /// Marks the task as restarting, so that its successor gets the canary version. A volume
@@ -162,6 +167,20 @@ impl RestartOrders {
                 }
             })
             .map(drop)
+    }
+}
+
+impl Order {
+    /// Why the restart has failed, if it has. `down_reason` is the platform's current answer.
+    fn failure(&mut self, down_reason: Option<String>) -> Option<String> {
+        if self.thread.is_some() || self.is_signal {
+            return None;
+        }
+        // A survey lists the exits before it asks the platform, so only the next survey is sure to
+        // contain the successor's exit. That exit is the cause that the operator should be given.
+        let was_down = self.was_down;
+        self.was_down |= down_reason.is_some();
+        self.error.clone().or(down_reason.filter(|_| was_down))
     }
 }
 
@@ -245,5 +264,35 @@ impl Action {
                 Ok(())
             }
         }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn finished_order(error: Option<&str>) -> Order {
+        Order {
+            thread: None,
+            error: error.map(str::to_owned),
+            is_signal: false,
+            was_down: false,
+            last_mentioned: Instant::now(),
+        }
+    }
+
+    #[test]
+    fn a_workload_that_is_down_is_reported_by_the_second_survey() {
+        let mut order = finished_order(None);
+        let down = || Some("exit code 1".to_owned());
+        assert_eq!(order.failure(None), None);
+        assert_eq!(order.failure(down()), None);
+        assert_eq!(order.failure(down()), down());
+        assert_eq!(order.failure(None), None);
+    }
+
+    #[test]
+    fn an_error_of_the_platform_is_reported_at_once() {
+        assert_eq!(finished_order(Some("refused")).failure(None).as_deref(), Some("refused"));
     }
 }
