@@ -2,7 +2,9 @@
 //!
 //! Invariant: each function uses the manager's own decoder, and drops the result.
 use super::peer_codec as peer;
+use super::types::{Vote, log_id};
 use super::wire;
+use crate::store::LogPosition;
 use keyhole_proto::v1;
 use prost::Message;
 use std::io;
@@ -34,7 +36,7 @@ pub fn append(bytes: &[u8]) -> io::Result<()> {
 
 /// Decodes a request for a vote.
 pub fn ballot(bytes: &[u8]) -> io::Result<()> {
-    peer::vote_request_in(decode::<v1::VoteRequest>(bytes)?).map(drop)
+    peer::vote_request_in(decode::<v1::VoteRequest>(bytes)?, Vote::new_committed(1, 1)).map(drop)
 }
 
 /// Decodes a call that transfers leadership.
@@ -44,7 +46,8 @@ pub fn transfer(bytes: &[u8]) -> io::Result<()> {
 
 /// Decodes the answers to the calls that [`append`], [`ballot`] and [`transfer`] decode.
 pub fn answers(bytes: &[u8]) -> io::Result<()> {
-    let appended = peer::append_reply_in(decode(bytes)?).map(drop);
+    let at = |index| Some(log_id(LogPosition { term: 1, index }));
+    let appended = peer::append_reply_in(decode(bytes)?, at(0), at(u64::MAX)).map(drop);
     let voted = peer::vote_reply_in(decode(bytes)?).map(drop);
     appended.and(voted).and(peer::transfer_reply_in(decode(bytes)?).map(drop))
 }

@@ -164,12 +164,7 @@ impl RaftHandle {
         let members = BTreeMap::from([(self.identity().member, own_peer)]);
         match self.raft.initialize(members).await {
             Ok(()) | Err(RaftError::APIError(InitializeError::NotAllowed(_))) => Ok(()),
-            Err(RaftError::APIError(InitializeError::NotInMembers(e))) => {
-                Err(ProposeError::Stopped { reason: e.to_string() })
-            }
-            Err(RaftError::Fatal(fatal)) => {
-                Err(ProposeError::Stopped { reason: fatal.to_string() })
-            }
+            Err(error) => Err(ProposeError::Stopped { reason: error.to_string() }),
         }
     }
 
@@ -352,6 +347,11 @@ impl RaftHandle {
                 },
             }
         }
+    }
+
+    /// This manager's current vote.
+    pub(super) fn vote(&self) -> Vote {
+        self.raft.server_metrics().borrow_watched().vote
     }
 
     /// The current term, its leader and the leader's address.

@@ -30,6 +30,7 @@ pub async fn reconcile_membership(replica: RaftHandle) {
     // Raft updates `server` first, and `metrics` a moment later. While `behind` is `true`,
     // `metrics` may be old. Then `status` may be old too, because it is read from `metrics`.
     let mut behind = false;
+    let mut was_alone = false;
     loop {
         let server_metrics = server.borrow_and_update().clone();
         behind |= last_seen.as_ref() != Some(&server_metrics);
@@ -44,10 +45,13 @@ pub async fn reconcile_membership(replica: RaftHandle) {
         } else {
             None
         };
-        // Raft's clock serves heartbeats and elections. A leader without other members needs
-        // neither, and would wake up 25 times a second for nothing.
+        // A leader without other members would wake up for each heartbeat, and send none.
         let alone = status.is_leader && status.members.len() == 1 && step.is_none();
-        replica.raft().runtime_config().tick(!alone);
+        // Each call makes Raft publish its metrics, which would wake this loop again.
+        if alone != was_alone {
+            replica.raft().runtime_config().tick(!alone);
+            was_alone = alone;
+        }
         if let Some(step) = step {
             let result = apply_step(&replica, step).await;
             drop(membership_guard);

@@ -70,19 +70,20 @@ impl PeerCalls {
         let positions = call.entries.iter().map(|entry| entry.log_id).chain(call.prev_log_id);
         self.0.stop_if_ahead(&call.vote, positions).map_err(Status::failed_precondition)?;
         let leader = call.vote.leader_id.voted_for;
+        let last = call.last_log_id();
         let reply = self.0.raft().append_entries(call).await.map_err(stopped)?;
         let stalls = self.0.peers().stalls();
         stalls.record_heartbeat(leader, false);
         Ok(v1::AppendReply {
             cannot_call_leader: stalls.cannot_call(leader),
-            ..codec::append_reply_out(reply)
+            ..codec::append_reply_out(reply, last)
         })
     }
 
     /// Answers a candidate that asks for this manager's vote.
     pub async fn vote(&self, request: v1::VoteRequest) -> Result<v1::VoteReply, Status> {
         self.check_recipient(request.to)?;
-        let call = codec::vote_request_in(request).map_err(invalid)?;
+        let call = codec::vote_request_in(request, self.0.vote()).map_err(invalid)?;
         let reply = self.0.raft().vote(call).await.map_err(stopped)?;
         Ok(codec::vote_reply_out(&reply))
     }
@@ -90,7 +91,7 @@ impl PeerCalls {
     /// Says whether this manager would vote for a candidate, without giving its vote.
     pub async fn pre_vote(&self, request: v1::VoteRequest) -> Result<v1::VoteReply, Status> {
         self.check_recipient(request.to)?;
-        let call = codec::vote_request_in(request).map_err(invalid)?;
+        let call = codec::vote_request_in(request, self.0.vote()).map_err(invalid)?;
         let reply = self.0.raft().pre_vote(call).await.map_err(stopped)?;
         Ok(codec::vote_reply_out(&reply))
     }

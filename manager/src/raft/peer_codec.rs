@@ -6,13 +6,13 @@ use super::wire::{entry_in, entry_out, invalid, log_in, log_out, vote_in, vote_o
 use crate::codec::DecodeError;
 use keyhole_proto::v1;
 use openraft::raft::{
-    AppendEntriesRequest, AppendEntriesResponse, TransferLeaderError, TransferLeaderRequest,
+    AppendEntriesRequest, AppendError, AppendResult, TransferLeaderError, TransferLeaderRequest,
     TransferLeaderResponse, VoteRequest, VoteResponse,
 };
 use std::io;
 
 type Append = AppendEntriesRequest<TypeConfig>;
-type Appended = AppendEntriesResponse<TypeConfig>;
+type Appended = AppendResult<TypeConfig>;
 
 fn log(log: &Option<LogId>) -> Option<v1::LogRef> {
     log.as_ref().map(log_out)
@@ -41,26 +41,41 @@ pub(super) fn append_in(call: v1::AppendRequest) -> io::Result<Append> {
     })
 }
 
-pub(super) fn append_reply_out(reply: Appended) -> v1::AppendReply {
+/// `last` is the last entry of the call, or the previous entry if the call has none.
+pub(super) fn append_reply_out(reply: Appended, last: Option<LogId>) -> v1::AppendReply {
     use v1::append_reply::{Outcome, PartialSuccess};
     let outcome = match reply {
-        Appended::Success => Outcome::Success(true),
-        Appended::PartialSuccess(last) => Outcome::Partial(PartialSuccess { last: log(&last) }),
-        Appended::Conflict => Outcome::Conflict(true),
-        Appended::HigherVote(vote) => Outcome::Higher(vote_out(&vote)),
+        Ok(accepted) if accepted == last => Outcome::Success(true),
+        Ok(accepted) => Outcome::Partial(PartialSuccess { last: log(&accepted) }),
+        // Without the hint, the leader finds the last common entry by bisection.
+        Err(AppendError::Conflict { log_id: _, hint: _ }) => Outcome::Conflict(true),
+        Err(AppendError::HigherVote(vote)) => Outcome::Higher(vote_out(&vote)),
     };
     v1::AppendReply { outcome: Some(outcome), cannot_call_leader: false }
 }
 
-pub(super) fn append_reply_in(reply: v1::AppendReply) -> io::Result<Appended> {
+/// `previous` and `last` are those of the call, because the reply does not repeat them.
+pub(super) fn append_reply_in(
+    reply: v1::AppendReply,
+    previous: Option<LogId>,
+    last: Option<LogId>,
+) -> io::Result<Appended> {
     use v1::append_reply::Outcome;
     Ok(match reply.outcome {
-        Some(Outcome::Success(_)) => Appended::Success,
+        Some(Outcome::Success(_)) => Ok(last),
         Some(Outcome::Partial(partial)) => {
-            Appended::PartialSuccess(partial.last.as_ref().map(log_in))
+            let accepted = partial.last.as_ref().map(log_in);
+            if !(previous..=last).contains(&accepted) {
+                return Err(invalid("a reply accepts an entry that was not sent".to_owned()));
+            }
+            Ok(accepted)
         }
-        Some(Outcome::Conflict(_)) => Appended::Conflict,
-        Some(Outcome::Higher(vote)) => Appended::HigherVote(vote_in(vote)?),
+        Some(Outcome::Conflict(_)) => {
+            let log_id =
+                previous.ok_or_else(|| invalid("a conflict at the start of the log".to_owned()))?;
+            Err(AppendError::Conflict { log_id, hint: None })
+        }
+        Some(Outcome::Higher(vote)) => Err(AppendError::HigherVote(vote_in(vote)?)),
         None => return Err(invalid(DecodeError::missing("outcome").to_string())),
     })
 }
@@ -70,14 +85,26 @@ pub(super) fn vote_request_out(to: u64, call: &VoteRequest<TypeConfig>) -> v1::V
         to,
         vote: Some(vote_out(&call.vote)),
         last: log(&call.last_log_id),
-        leadership_transfer: call.leadership_transfer,
+        leadership_transfer: call.leadership_transfer_from.is_some(),
     }
 }
 
-pub(super) fn vote_request_in(call: v1::VoteRequest) -> io::Result<VoteRequest<TypeConfig>> {
-    let mut ballot = VoteRequest::new(vote(call.vote)?, call.last.as_ref().map(log_in));
-    ballot.leadership_transfer = call.leadership_transfer;
-    Ok(ballot)
+/// `own_vote` is the receiver's. A transfer of leadership overrides only the lease of the leader
+/// that has asked for it. The request need not name that leader: it is the one of the term before
+/// the candidate's.
+pub(super) fn vote_request_in(
+    call: v1::VoteRequest,
+    own_vote: Vote,
+) -> io::Result<VoteRequest<TypeConfig>> {
+    let vote = vote(call.vote)?;
+    let follows_old_leader =
+        own_vote.committed && vote.leader_id.term.checked_sub(1) == Some(own_vote.leader_id.term);
+    let is_authorised = call.leadership_transfer && follows_old_leader;
+    Ok(VoteRequest {
+        vote,
+        last_log_id: call.last.as_ref().map(log_in),
+        leadership_transfer_from: is_authorised.then_some(own_vote),
+    })
 }
 
 pub(super) fn vote_reply_out(reply: &VoteResponse<TypeConfig>) -> v1::VoteReply {
@@ -140,4 +167,40 @@ pub(super) fn transfer_reply_in(
         }),
         None => return Err(invalid(DecodeError::missing("outcome").to_string())),
     })
+}
+
+#[cfg(test)]
+mod tests {
+    use super::super::types::log_id;
+    use super::*;
+    use crate::store::LogPosition;
+
+    #[test]
+    fn a_transfer_overrides_only_the_lease_of_the_previous_leader() {
+        let authorised_by = |own_vote, leadership_transfer| {
+            let vote = Some(vote_out(&Vote::new(8, 2)));
+            let call = v1::VoteRequest { to: 3, vote, last: None, leadership_transfer };
+            vote_request_in(call, own_vote).unwrap().leadership_transfer_from
+        };
+        let leader = Vote::new_committed(7, 1);
+        assert_eq!(authorised_by(leader, true), Some(leader));
+        assert_eq!(authorised_by(leader, false), None);
+        for other in [Vote::new(7, 1), Vote::new_committed(6, 1), Vote::new_committed(8, 1)] {
+            assert_eq!(authorised_by(other, true), None, "{other}");
+        }
+    }
+
+    #[test]
+    fn the_reply_to_an_append_survives_the_wire_unless_it_contradicts_the_call() {
+        let at = |index| log_id(LogPosition { term: 3, index });
+        let (previous, last) = (Some(at(4)), Some(at(9)));
+        let conflict = Err(AppendError::Conflict { log_id: at(4), hint: None });
+        let higher = Err(AppendError::HigherVote(Vote::new(4, 1)));
+        for reply in [Ok(last), Ok(Some(at(6))), conflict.clone(), higher] {
+            let sent = append_reply_out(reply.clone(), last);
+            assert_eq!(append_reply_in(sent, previous, last).unwrap(), reply);
+        }
+        assert!(append_reply_in(append_reply_out(Ok(Some(at(10))), last), previous, last).is_err());
+        assert!(append_reply_in(append_reply_out(conflict, last), None, last).is_err());
+    }
 }

@@ -28,7 +28,7 @@ use openraft::alias::SnapshotOf;
 use openraft::errors::{RPCError, ReplicationClosed, StreamingError, Unreachable};
 use openraft::network::RPCOption;
 use openraft::raft::{
-    AppendEntriesRequest, AppendEntriesResponse, SnapshotResponse, TransferLeaderRequest,
+    AppendEntriesRequest, AppendError, AppendResult, SnapshotResponse, TransferLeaderRequest,
     TransferLeaderResponse, VoteRequest, VoteResponse,
 };
 use openraft::{OptionalSend, RaftNetworkFactory, RaftNetworkV2};
@@ -442,13 +442,12 @@ impl RaftNetworkV2<TypeConfig> for RaftPeer {
         &mut self,
         rpc: AppendEntriesRequest<TypeConfig>,
         option: RPCOption,
-    ) -> Result<AppendEntriesResponse<TypeConfig>, RPCError<TypeConfig>> {
+    ) -> Result<AppendResult<TypeConfig>, RPCError<TypeConfig>> {
         if self.peers.inner.is_muted.load(Ordering::Relaxed) {
             return Err(Unreachable::new(&io::Error::other("this leader is stepping down")).into());
         }
         let has_entries = !rpc.entries.is_empty();
-        let before = rpc.prev_log_id.map_or(0, |id| id.index);
-        let last = rpc.entries.last().map_or(before, |entry| entry.log_id.index);
+        let (previous, last) = (rpc.prev_log_id, rpc.last_log_id());
         let term = rpc.vote.leader_id.term;
         let request = codec::append_out(self.target, rpc);
         let within = if request.entries.is_empty() {
@@ -459,7 +458,7 @@ impl RaftNetworkV2<TypeConfig> for RaftPeer {
         let call = |mut client: PeerClient<Channel>| async move { client.append(request).await };
         let decode = |reply: v1::AppendReply| {
             self.peers.stalls().record_heartbeat(self.target, reply.cannot_call_leader);
-            codec::append_reply_in(reply)
+            codec::append_reply_in(reply, previous, last)
         };
         let began = Instant::now();
         let reply = self.call(self.lane, expire_after(within), call, decode).await;
@@ -470,10 +469,9 @@ impl RaftNetworkV2<TypeConfig> for RaftPeer {
 
         let reply = reply?;
         let at = match &reply {
-            AppendEntriesResponse::Success => Some(Ok(last)),
-            AppendEntriesResponse::PartialSuccess(last) => last.map(|id| Ok(id.index)),
-            AppendEntriesResponse::Conflict => Some(Err(before)),
-            AppendEntriesResponse::HigherVote(_) => None,
+            Ok(accepted) => Some(Ok(accepted.map_or(0, |id| id.index))),
+            Err(AppendError::Conflict { log_id, .. }) => Some(Err(log_id.index)),
+            Err(AppendError::HigherVote(_)) => None,
         };
         if let Some(at) = at {
             let mut acknowledged = self.peers.inner.acknowledged.lock();
@@ -481,7 +479,7 @@ impl RaftNetworkV2<TypeConfig> for RaftPeer {
             // A heartbeat names the last entry that the member has acknowledged. If the member got
             // the entry in a snapshot, only Raft knows that.
             if self.lane == Lane::Heartbeat {
-                acknowledged.record(term, Ok(before));
+                acknowledged.record(term, Ok(previous.map_or(0, |id| id.index)));
             }
             acknowledged.record(term, at);
         }

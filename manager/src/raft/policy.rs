@@ -37,7 +37,7 @@ pub(crate) fn raft_config(cluster: &str) -> Result<Config, ConfigError> {
         quorum_loss_probe_interval: Some(2400),
         // The delays between attempts are short. So a manager that comes back is soon reached
         // again.
-        backoff: "50ms 100ms 200ms ...500ms".to_owned(),
+        backoff: Some("50ms 100ms 200ms ...500ms".to_owned()),
         snapshot_policy: SnapshotPolicy::Never,
         max_in_snapshot_log_to_keep: u64::MAX,
         enable_pre_vote: Some(true),

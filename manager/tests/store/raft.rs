@@ -491,7 +491,9 @@ async fn a_snapshot_travels_in_chunks_and_replaces_everything() {
             LogEvent::Opened(index) => assert_eq!(index, 0),
             applied @ LogEvent::Applied(_) => panic!("{applied:?}"),
         });
-        let (_store, mut machine) = StateMachine::open(other.path(), &kek(), observer).unwrap();
+        let (store, mut machine) = StateMachine::open(other.path(), &kek(), observer).unwrap();
+        // Raft saves the sender's vote before it installs a snapshot.
+        LogStore::new(store).save_vote(&Vote::new(1, 1)).await.unwrap();
         let (meta, data) = assemble(&chunks).unwrap();
         machine.install_snapshot(&meta, data).await.unwrap();
         let last = meta.last_log_id.unwrap().index;

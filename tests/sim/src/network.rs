@@ -21,11 +21,11 @@ use keyhole_proto::v1;
 use keyhole_proto::v1::peer_server::{Peer, PeerServer};
 use keyhole_wire::http2;
 use keyhole_wire::tls::{ConnectError, Identity, ManagerConnection, PeerIdentity, Role};
-use openraft::alias::SnapshotOf;
+use openraft::alias::{LogIdOf, SnapshotOf};
 use openraft::errors::{RPCError, ReplicationClosed, StreamingError, Unreachable};
 use openraft::network::RPCOption;
 use openraft::raft::{
-    AppendEntriesRequest, AppendEntriesResponse, SnapshotResponse, TransferLeaderRequest,
+    AppendEntriesRequest, AppendError, AppendResult, SnapshotResponse, TransferLeaderRequest,
     TransferLeaderResponse, VoteRequest, VoteResponse,
 };
 use openraft::{OptionalSend, RaftNetworkFactory, RaftNetworkV2};
@@ -166,18 +166,19 @@ impl SimClient {
     fn hide_old_disk(
         &self,
         term: u64,
-        prev_index: u64,
+        previous: LogIdOf<TypeConfig>,
         is_heartbeat: bool,
-    ) -> Result<AppendEntriesResponse<TypeConfig>, RPCError<TypeConfig>> {
+    ) -> Result<AppendResult<TypeConfig>, RPCError<TypeConfig>> {
         let matched = self.matched.lock().unwrap().get(&self.target).copied();
         let regressed = is_heartbeat
-            || matched
-                .is_some_and(|(matched_term, index)| matched_term == term && prev_index <= index);
+            || matched.is_some_and(|(matched_term, index)| {
+                matched_term == term && previous.index <= index
+            });
         let hide = cfg!(debug_assertions) && regressed && self.world.lock().lossy;
         if !hide {
-            Ok(AppendEntriesResponse::Conflict)
+            Ok(Err(AppendError::Conflict { log_id: previous, hint: None }))
         } else if is_heartbeat {
-            Ok(AppendEntriesResponse::Success)
+            Ok(Ok(Some(previous)))
         } else {
             Err(Unreachable::new(&io::Error::other("its disk is old")).into())
         }
@@ -191,21 +192,16 @@ impl RaftNetworkV2<TypeConfig> for SimClient {
         &mut self,
         rpc: AppendEntriesRequest<TypeConfig>,
         option: RPCOption,
-    ) -> Result<AppendEntriesResponse<TypeConfig>, RPCError<TypeConfig>> {
+    ) -> Result<AppendResult<TypeConfig>, RPCError<TypeConfig>> {
         let term = rpc.vote.leader_id.term;
-        let prev_index = rpc.prev_log_id.map_or(0, |id| id.index);
-        let last = rpc.entries.last().map_or(prev_index, |entry| entry.log_id.index);
         let is_heartbeat = rpc.entries.is_empty();
         let reply = self.peer.append_entries(rpc, option).await?;
         match &reply {
-            AppendEntriesResponse::Success => self.record_match(term, last),
-            AppendEntriesResponse::PartialSuccess(Some(last)) => {
-                self.record_match(term, last.index)
+            Ok(accepted) => self.record_match(term, accepted.map_or(0, |id| id.index)),
+            Err(AppendError::Conflict { log_id, .. }) => {
+                return self.hide_old_disk(term, *log_id, is_heartbeat);
             }
-            AppendEntriesResponse::Conflict => {
-                return self.hide_old_disk(term, prev_index, is_heartbeat);
-            }
-            AppendEntriesResponse::PartialSuccess(None) | AppendEntriesResponse::HigherVote(_) => {}
+            Err(AppendError::HigherVote(_)) => {}
         }
         Ok(reply)
     }

@@ -194,7 +194,7 @@ fn peer() -> Peer {
     Peer { address: "there:1".to_owned(), name: "the-other".to_owned() }
 }
 
-/// Sends a heartbeat, and cancels it after the same time as openraft does.
+/// Sends a heartbeat, and cancels it when the next one is due.
 async fn heartbeat(client: &mut RaftPeer) -> Result<(), String> {
     let prev_log_id = Default::default();
     let leader_commit = Default::default();
