@@ -11,7 +11,7 @@ use keyhole_wire::tls::certificate::{backdated, leaf_params};
 use keyhole_wire::tls::{
     CERTIFICATE_GRACE_PERIOD, Role, RootError, check_chain, check_root, key_id,
 };
-use rcgen::{KeyPair, PublicKeyData};
+use rcgen::{KeyPair, PKCS_ECDSA_P256_SHA256, PublicKeyData};
 use x509_parser::prelude::{FromDer, X509Certificate};
 
 use super::{CaError, RootCa, issuer, key_pair, new_ca_from};
@@ -112,7 +112,7 @@ impl ImportedCa {
         let id = NodeId::from_entropy([0; 16]).to_string();
         let params = leaf_params(cluster, Role::Manager, &id, backdated(now), now + 60)?;
         let issuer = issuer(&self.certificate, &self.key)?;
-        let leaf = params.signed_by(&KeyPair::generate()?, &issuer)?;
+        let leaf = params.signed_by(&KeyPair::generate_for(&PKCS_ECDSA_P256_SHA256)?, &issuer)?;
         for root in [self.certificate.as_slice(), former] {
             check_chain(leaf.der(), cross, root, now).map_err(ImportError::ChainRejected)?;
         }

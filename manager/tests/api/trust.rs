@@ -518,7 +518,7 @@ async fn a_csr_decides_neither_role_nor_id() {
     let manager = TestManager::init().await;
     let live = manager.unauthenticated().await;
     let mut ca = CaClient::new(channel(&manager, &live).await);
-    let key = rcgen::KeyPair::generate().unwrap();
+    let key = rcgen::KeyPair::generate_for(&rcgen::PKCS_ECDSA_P256_SHA256).unwrap();
     let mut params = rcgen::CertificateParams::new(vec!["manager".to_owned()]).unwrap();
     params.distinguished_name.push(rcgen::DnType::OrganizationalUnitName, "keyhole-manager");
     let csr = params.serialize_request(&key).unwrap().der().to_vec();
