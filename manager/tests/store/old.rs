@@ -3,7 +3,7 @@ use crate::faults::crash_images;
 use crate::support::*;
 use keyhole_manager::keys::Kek;
 use keyhole_manager::store::StoreError;
-use redb::{Database, ReadableDatabase, TableDefinition};
+use redb::{Database, ReadableDatabase, ReadableTable, TableDefinition};
 use std::fs;
 use std::process::Command;
 use tempfile::TempDir;

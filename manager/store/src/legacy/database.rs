@@ -7,7 +7,10 @@ use crate::{FORMAT, SealedStore, StoreError};
 use keyhole_secmem::harden;
 use parking_lot::{Mutex, MutexGuard};
 use prost::Message;
-use redb::{Database, ReadableDatabase, ReadableTable, StorageBackend, TableDefinition};
+use redb::{
+    BackendError, CompactionMode, Database, ReadableDatabase, ReadableTable, StorageBackend,
+    TableDefinition,
+};
 use std::sync::Arc;
 use std::{fmt, io};
 
@@ -70,7 +73,8 @@ impl LegacyDatabase {
     }
 
     pub(super) fn meta(&self, key: &str) -> Result<Vec<u8>, StoreError> {
-        let row = self.table(META)?.get(key).map_err(|e| redb_error(&self.name, e))?;
+        let table = self.table(META)?;
+        let row = table.get(key).map_err(|e| redb_error(&self.name, e))?;
         Ok(row.ok_or_else(|| self.damaged(format!("its {key} is missing")))?.value().to_vec())
     }
 
@@ -123,7 +127,7 @@ fn fill_notice(file: Overlay) -> Result<(), redb::Error> {
     let transaction = db.begin_write()?;
     transaction.open_table(META)?.insert(HEADER, &*FORMAT.encode_to_vec())?;
     transaction.commit()?;
-    db.compact()?;
+    db.compact(CompactionMode::Balanced)?;
     Ok(())
 }
 
@@ -169,16 +173,16 @@ impl fmt::Debug for Overlay {
 }
 
 impl StorageBackend for Overlay {
-    fn len(&self) -> io::Result<u64> {
+    fn len(&self) -> Result<u64, BackendError> {
         Ok(self.lock().size)
     }
 
-    fn read(&self, start: u64, out: &mut [u8]) -> io::Result<()> {
+    fn read(&self, start: u64, out: &mut [u8]) -> Result<(), BackendError> {
         let content = self.lock();
         let end = start
             .checked_add(out.len() as u64)
             .filter(|end| *end <= content.size)
-            .ok_or(io::ErrorKind::UnexpectedEof)?;
+            .ok_or_else(|| io::Error::from(io::ErrorKind::UnexpectedEof))?;
         let (stored, grown) =
             out.split_at_mut((content.in_file.clamp(start, end) - start) as usize);
         grown.fill(0);
@@ -198,7 +202,7 @@ impl StorageBackend for Overlay {
         Ok(())
     }
 
-    fn set_len(&self, size: u64) -> io::Result<()> {
+    fn set_len(&self, size: u64) -> Result<(), BackendError> {
         let content = &mut *self.lock();
         content.size = size;
         content.in_file = content.in_file.min(size);
@@ -208,11 +212,11 @@ impl StorageBackend for Overlay {
         Ok(())
     }
 
-    fn sync_data(&self) -> io::Result<()> {
+    fn sync_data(&self) -> Result<(), BackendError> {
         Ok(())
     }
 
-    fn write(&self, at: u64, bytes: &[u8]) -> io::Result<()> {
+    fn write(&self, at: u64, bytes: &[u8]) -> Result<(), BackendError> {
         self.lock().writes.push((at, bytes.to_vec()));
         Ok(())
     }
