@@ -24,7 +24,7 @@ use std::fs::File;
 use std::io;
 use std::os::fd::{AsFd, BorrowedFd, OwnedFd};
 
-use fuser::{Config, Filesystem, Notifier, Session, SessionACL};
+use fuser::{Config, Filesystem, MountOption, Notifier, Session, SessionACL};
 use rustix::io::Errno;
 use rustix::net::{AddressFamily, RecvFlags, SendFlags, SocketFlags, SocketType};
 
@@ -79,6 +79,8 @@ pub fn adopt<F: Filesystem>(
 
     let mut config = Config::default();
     config.acl = SessionACL::All;
+    // The supervisor has mounted with this option. Unless it is named here, fuser refuses idmapped mounts.
+    config.mount_options = vec![MountOption::DefaultPermissions];
     config.n_threads = Some(threads);
     let session = Session::from_fd(filesystem, theirs, SessionACL::All, config)
         .map_err(HandoverError::at("start the session"))?;

@@ -16,10 +16,10 @@ use std::time::SystemTime;
 
 use fuser::{
     AccessFlags, BsdFileFlags, CopyFileRangeFlags, Errno, FileHandle, Filesystem, FopenFlags,
-    Generation, INodeNo, InitFlags, IoctlFlags, KernelConfig, LockOwner, OpenFlags, PollEvents,
-    PollFlags, PollNotifier, RenameFlags, ReplyAttr, ReplyCreate, ReplyData, ReplyDirectory,
-    ReplyEmpty, ReplyEntry, ReplyIoctl, ReplyOpen, ReplyPoll, ReplyStatfs, ReplyWrite, ReplyXattr,
-    Request, TimeOrNow, WriteFlags,
+    Generation, INodeNo, InitFlags, IoctlFlags, KernelConfig, LockOwner, OpenFlags, Owner,
+    PollEvents, PollFlags, PollNotifier, RenameFlags, ReplyAttr, ReplyCreate, ReplyData,
+    ReplyDirectory, ReplyEmpty, ReplyEntry, ReplyIoctl, ReplyOpen, ReplyPoll, ReplyStatfs,
+    ReplyStatx, ReplyWrite, ReplyXattr, Request, StatxMask, TimeOrNow, WriteFlags,
 };
 use keyhole_domain::TaskId;
 use keyhole_view::{
@@ -102,7 +102,7 @@ impl SecretsFilesystem {
         request: &Request,
         handler: impl FnOnce() -> Result<T, Errno>,
     ) -> Result<T, Errno> {
-        match self.resend_counts.check(request.unique().0) {
+        match self.resend_counts.check(request.request_id().0) {
             ResendVerdict::Serve => handler(),
             ResendVerdict::GiveUp => Err(Errno::EIO),
         }
@@ -115,10 +115,8 @@ impl SecretsFilesystem {
     /// Returns the caller's uid, and looks it up if necessary. On a filesystem that allows idmapped
     /// mounts, requests carry no uid.
     fn uid_of(&self, request: &Request) -> u32 {
-        match request.uid() {
-            u32::MAX => self.containers.callers().uid_of(request.pid()).unwrap_or(u32::MAX),
-            uid => uid,
-        }
+        let uid = request.uid().or_else(|| self.containers.callers().uid_of(request.pid()));
+        uid.unwrap_or(u32::MAX)
     }
 
     /// The task whose files this caller may read, at this inode. If the caller is in a container
@@ -330,14 +328,14 @@ impl Filesystem for SecretsFilesystem {
         match found {
             Ok(Ok(attr)) => reply.attr(&attr.ttl, &attributes(&attr)),
             Ok(Err(task)) => {
-                self.resend_counts.forget(request.unique().0);
+                self.resend_counts.forget(request.request_id().0);
                 self.waiting.hold(HeldRequest { task, ino, tid: request.pid(), reply });
             }
             Err(errno) => reply.error(errno),
         }
     }
 
-    fn open(&self, request: &Request, ino: INodeNo, flags: OpenFlags, reply: ReplyOpen) {
+    fn open(&self, request: &Request, ino: INodeNo, flags: OpenFlags, _: bool, reply: ReplyOpen) {
         let _serving = self.meter.serving();
         match self.answer(request, || self.open_file(request, Ino(ino.0), flags)) {
             Ok(()) => {
@@ -525,6 +523,19 @@ impl Filesystem for SecretsFilesystem {
         reply.error(Errno::ENOSYS);
     }
 
+    /// After `ENOSYS`, the kernel sends GETATTR instead. As with `poll`, the default logs a warning.
+    fn statx(
+        &self,
+        _: &Request,
+        _: INodeNo,
+        _: Option<FileHandle>,
+        _: u32,
+        _: StatxMask,
+        reply: ReplyStatx,
+    ) {
+        reply.error(Errno::ENOSYS);
+    }
+
     fn access(&self, _: &Request, _: INodeNo, _: AccessFlags, reply: ReplyEmpty) {
         // After this answer, the kernel sends no further ACCESS request. The kernel checks
         // permissions itself, because of the mount option `default_permissions`.
@@ -547,16 +558,36 @@ impl Filesystem for SecretsFilesystem {
         _: Option<SystemTime>,
         _: Option<SystemTime>,
         _: Option<BsdFileFlags>,
+        _: bool,
         reply: ReplyAttr,
     ) {
         reply.error(Errno::EROFS);
     }
 
-    fn mknod(&self, _: &Request, _: INodeNo, _: &OsStr, _: u32, _: u32, _: u32, reply: ReplyEntry) {
+    fn mknod(
+        &self,
+        _: &Request,
+        _: INodeNo,
+        _: &OsStr,
+        _: u32,
+        _: u32,
+        _: u32,
+        _: Owner,
+        reply: ReplyEntry,
+    ) {
         reply.error(Errno::EROFS);
     }
 
-    fn mkdir(&self, _: &Request, _: INodeNo, _: &OsStr, _: u32, _: u32, reply: ReplyEntry) {
+    fn mkdir(
+        &self,
+        _: &Request,
+        _: INodeNo,
+        _: &OsStr,
+        _: u32,
+        _: u32,
+        _: Owner,
+        reply: ReplyEntry,
+    ) {
         reply.error(Errno::EROFS);
     }
 
@@ -576,7 +607,7 @@ impl Filesystem for SecretsFilesystem {
         }
     }
 
-    fn symlink(&self, _: &Request, _: INodeNo, _: &OsStr, _: &Path, reply: ReplyEntry) {
+    fn symlink(&self, _: &Request, _: INodeNo, _: &OsStr, _: &Path, _: Owner, reply: ReplyEntry) {
         reply.error(Errno::EROFS);
     }
 
@@ -588,6 +619,7 @@ impl Filesystem for SecretsFilesystem {
         new_parent: INodeNo,
         new_name: &OsStr,
         _: RenameFlags,
+        _: Option<Owner>,
         reply: ReplyEmpty,
     ) {
         if parent == new_parent && self.may_rename(request, parent, Some(name), new_name) {
@@ -624,6 +656,8 @@ impl Filesystem for SecretsFilesystem {
         _: u32,
         _: u32,
         _: i32,
+        _: bool,
+        _: Owner,
         reply: ReplyCreate,
     ) {
         reply.error(Errno::EROFS);

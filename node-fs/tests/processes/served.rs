@@ -111,9 +111,9 @@ impl Filesystem for TestFilesystem {
         reply.attr(&Duration::ZERO, &self.attributes(ino.0));
     }
 
-    fn open(&self, request: &Request, ino: INodeNo, _: OpenFlags, reply: ReplyOpen) {
+    fn open(&self, request: &Request, ino: INodeNo, _: OpenFlags, _: bool, reply: ReplyOpen) {
         let _serving = self.meter.serving();
-        let unique = request.unique().0;
+        let unique = request.request_id().0;
         if self.resend_counts.check(unique) == ResendVerdict::GiveUp {
             return reply.error(Errno::EIO);
         }
