@@ -353,10 +353,7 @@ impl Manager {
             return self.transfer_leadership_local(to).await.map_err(Status::failed_precondition);
         }
         let (leader, peer) = self.leader(&status)?;
-        let call = |mut client: PeerClient<Channel>| async move {
-            client.hand_over(v1::HandOverRequest { to }).await
-        };
-        Ok(self.peers().request(leader, &peer, call).await?.to)
+        self.peers().hand_over(leader, &peer, to).await
     }
 
     /// The index of the leader's last log entry, and how much of the log each other manager has.

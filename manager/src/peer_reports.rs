@@ -257,6 +257,11 @@ impl ClusterSessions {
         self.errors(|reply| &reply.audit_waits)
     }
 
+    /// The managers whose disks are slow, each with a description.
+    pub(crate) fn slow_disks(&self) -> impl Iterator<Item = (u64, &str)> {
+        self.errors(|reply| &reply.slow_disk)
+    }
+
     /// How slow a manager's disk is, by its own report. Empty if the disk is fast enough.
     pub(crate) fn slow_disk(&self, member: u64) -> &str {
         self.replies.get(&member).map_or("", |reply| &reply.slow_disk)

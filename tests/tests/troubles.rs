@@ -135,3 +135,43 @@ fn a_slow_disk_is_reported() {
     disk.delay_syncs(Duration::ZERO);
     wait_for_health(&others[1], "ok");
 }
+
+#[test]
+#[ignore = "needs root"]
+fn a_slow_disk_can_vote_and_a_hung_one_is_named_as_the_reason_for_no_leader() {
+    let shim = Shim::build();
+    let test_env = Arc::new(TestEnv::new());
+    let disk = WatchedDir::new(&shim, &test_env, &test_env.dir().join("m"));
+    let mut slow = Cluster::start_with_vars(test_env, &[], disk.environment(None));
+    let [mut leader, mut other] = [slow.join(), slow.join()];
+    let lead = |manager: &Cluster| {
+        wait::until_within(Duration::from_secs(60), "another leader", || {
+            let output =
+                manager.keyhole(["manager", "transfer-leader", &manager.address().to_string()]);
+            if output.code == 0 { Ok(()) } else { Err(output.stderr) }
+        })
+    };
+    wait::until("three voters", || match slow.ok(["manager", "ls", "--format", "{{.Role}}"]) {
+        roles if roles == "Voter\n".repeat(3) => Ok(()),
+        roles => Err(roles),
+    });
+    lead(&leader);
+
+    disk.delay_syncs(Duration::from_secs(2));
+    leader.stop(Signal::KILL);
+    wait::until_within(Duration::from_secs(90), "a change", || {
+        let output = other.keyhole(["cluster", "join-token", "--rotate", "-q", "worker"]);
+        if output.code == 0 { Ok(()) } else { Err(output.stderr) }
+    });
+
+    disk.delay_syncs(Duration::ZERO);
+    lead(&other);
+    disk.delay_syncs(Duration::from_secs(600));
+    other.restart(Signal::KILL);
+    wait::until_within(Duration::from_secs(60), "the reason", || {
+        let health = other.ok(["cluster", "status", "-f", "{{.Health}}"]);
+        let names_disk = health.contains("; the disk of manager 1 is slow: a write takes");
+        if health.starts_with("no leader:") && names_disk { Ok(()) } else { Err(health) }
+    });
+    slow.stop(Signal::KILL);
+}

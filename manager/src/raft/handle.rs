@@ -9,13 +9,14 @@ use super::log::{LogStore, wait_durable};
 use super::machine::StateMachine;
 use super::outcomes::{ProposalFate, SentProposal};
 use super::peer_connection::{PeerDialer, max_command_bytes};
-use super::peers::Peers;
+use super::peers::{Peers, VOTE_TIMEOUT};
 use super::policy::{StartOptions, raft_config};
 use super::scan::RowScan;
 use super::shared_state::{LogObserver, SharedState, StateChange};
 use super::snapshot::SnapshotData;
 use super::status::{FollowerProgress, RaftStatus, UNREACHABLE_AFTER, status};
 use super::types::{LogCommand, LogId, OnStop, Peer, TypeConfig, Vote, position};
+use super::voting::Voting;
 use crate::codec::encode_envelope;
 use crate::store::{LogPosition, OnFatal, RowLoader, Store, StoreError, StoreIdentity};
 use keyhole_domain::ClusterId;
@@ -45,8 +46,8 @@ const LEADER_TIMEOUT: Duration = Duration::from_secs(8);
 /// How long a leader waits until a majority has a command. Without this limit, a leader that has
 /// lost its connections to the other managers could wait forever.
 const COMMIT_TIMEOUT: Duration = Duration::from_secs(20);
-/// How long a transfer of leadership may take.
-const TRANSFER_TIMEOUT: Duration = Duration::from_secs(3);
+/// How long a transfer of leadership waits for its target's log. This allows for two slow flushes.
+const TARGET_TIMEOUT: Duration = Duration::from_secs(4);
 /// How long a follower waits to apply the leader's entries before it asks the leader again.
 const CATCH_UP_TIMEOUT: Duration = Duration::from_secs(2);
 /// Delay between two attempts, for example to reach the leader.
@@ -69,6 +70,7 @@ pub struct RaftHandle {
     pub(super) compaction_error: watch::Sender<Option<String>>,
     peers: Peers,
     leaders: Counter,
+    pub(super) voting: Voting,
     on_stop: OnStop,
     divergence: DivergenceGuard,
     /// Held while the leader changes Raft's membership, and while a command removes a voter.
@@ -99,6 +101,7 @@ impl RaftHandle {
         let divergence = DivergenceGuard::new(shared.clone(), on_stop.clone());
         let log = LogStore::new(store.clone()).with_check(divergence.clone());
         let leaders = log.leaders();
+        let voting = log.voting();
         let raft = Raft::new(identity.member, Arc::new(config), network, log, machine)
             .await
             .map_err(|e| StartError::Raft(e.to_string()))?;
@@ -111,6 +114,7 @@ impl RaftHandle {
             compaction_error: Default::default(),
             peers: Default::default(),
             leaders,
+            voting,
             on_stop,
             divergence,
             membership_lock: Default::default(),
@@ -172,7 +176,7 @@ impl RaftHandle {
     /// Raft must have been started with the same `peers` as its network.
     #[must_use]
     pub fn with_peers(self, peers: Peers, cluster: ClusterId, dial: impl PeerDialer) -> Self {
-        peers.open(cluster, self.shared.clone(), Arc::new(dial));
+        peers.open(cluster, self.shared.clone(), self.voting.clone(), Arc::new(dial));
         Self { peers, ..self }
     }
 
@@ -505,17 +509,26 @@ impl RaftHandle {
             });
         };
 
-        self.raft.trigger().transfer_leader(to).await.map_err(|fatal| fatal.to_string())?;
-        let own_id = status.member;
-        let has_new_leader = |metrics: &RaftMetrics<TypeConfig>| {
-            metrics.current_leader.is_some_and(|leader| leader != own_id)
+        // A target that lacks an entry declines, and another manager may be elected instead.
+        let has_log = |now: &RaftStatus| {
+            now.followers.get(&to).is_none_or(|progress| progress.matched >= status.last_log)
         };
-        let moved =
-            self.raft.wait(Some(TRANSFER_TIMEOUT)).metrics(has_new_leader, "another leader").await;
-        match moved.ok().and_then(|metrics| metrics.current_leader) {
+        if target.is_some() {
+            self.wait_status(TARGET_TIMEOUT, has_log).await;
+        }
+        self.raft.trigger().transfer_leader(to).await.map_err(|fatal| fatal.to_string())?;
+        // If the target does not take over, this manager stands for election again.
+        let is_decided = |metrics: &RaftMetrics<TypeConfig>| {
+            metrics.current_leader.is_some() && metrics.current_term > status.term
+        };
+        let decided = self.raft.wait(Some(VOTE_TIMEOUT)).metrics(is_decided, "an election").await;
+        let leader = decided.ok().and_then(|metrics| metrics.current_leader);
+        match leader.filter(|leader| *leader != status.member) {
             Some(leader) if leader == to || target.is_none() => Ok(leader),
             Some(leader) => Err(format!("manager {leader} became the leader, not {to}")),
-            None => Err(format!("manager {to} did not become the leader in time")),
+            None => Err(format!(
+                "manager {to} did not become the leader in time; see 'keyhole cluster status'"
+            )),
         }
     }
 

@@ -1,20 +1,24 @@
 //! openraft's log storage, on top of the store.
 //!
 //! Invariant: all changes of the log and the vote go through the store's one queue, in openraft's
-//! order. Votes, appends and truncations are reported as done only when they are on disk.
+//! order. Appends, truncations and the candidate of a vote are reported as done only when they are on
+//! disk.
 use super::divergence::DivergenceGuard;
 use super::types::{Entry, LogId, TypeConfig, Vote, log_id, position};
+use super::voting::Voting;
 use super::wire::{decode_entry, decode_vote, encode_entry, encode_vote};
 use crate::store::{LogRow, OnWritten, Store, StoreError};
 use futures::Stream;
 use keyhole_wire::metrics::Counter;
 use openraft::storage::{IOFlushed, RaftLogStorage};
 use openraft::{LogState, OptionalSend, RaftLogReader};
+use parking_lot::Mutex;
 use std::fmt::Debug;
 use std::io;
 use std::ops::{Bound, Range, RangeBounds};
 use std::sync::Arc;
 use tokio::sync::oneshot;
+use tokio::time::Instant;
 
 /// One read returns at most this many bytes of entries, but at least one entry.
 pub(super) const READ_BYTES: u64 = 2 << 20;
@@ -24,13 +28,22 @@ pub(super) const READ_BYTES: u64 = 2 << 20;
 pub struct LogStore {
     store: Arc<Store>,
     leaders: Counter,
+    voting: Voting,
+    /// The last saved vote, if the store may not have it on disk yet.
+    queued_vote: Arc<Mutex<Option<Vote>>>,
     check: Option<DivergenceGuard>,
 }
 
 impl LogStore {
     #[must_use]
     pub fn new(store: Arc<Store>) -> Self {
-        Self { store, leaders: Counter::default(), check: None }
+        Self {
+            store,
+            leaders: Counter::default(),
+            voting: Voting::default(),
+            queued_vote: Arc::default(),
+            check: None,
+        }
     }
 
     /// Never removes entries that this manager has applied.
@@ -42,6 +55,10 @@ impl LogStore {
     #[must_use]
     pub fn leaders(&self) -> Counter {
         self.leaders.clone()
+    }
+
+    pub(super) fn voting(&self) -> Voting {
+        self.voting.clone()
     }
 
     pub(super) fn entries(&self, range: Range<u64>, limit: u64) -> io::Result<Vec<Entry>> {
@@ -83,7 +100,10 @@ impl RaftLogReader<TypeConfig> for LogStore {
     }
 
     async fn read_vote(&mut self) -> io::Result<Option<Vote>> {
-        self.store.vote().as_deref().map(decode_vote).transpose()
+        match *self.queued_vote.lock() {
+            Some(vote) => Ok(Some(vote)),
+            None => self.store.vote().as_deref().map(decode_vote).transpose(),
+        }
     }
 
     async fn limited_get_log_entries(&mut self, start: u64, end: u64) -> io::Result<Vec<Entry>> {
@@ -135,8 +155,18 @@ impl RaftLogStorage<TypeConfig> for LogStore {
         if vote.committed {
             self.leaders.inc();
         }
-        let vote = encode_vote(vote);
-        Ok(wait_durable(|done| self.store.save_vote(vote, done)).await?)
+        let encoded = encode_vote(vote);
+        // Raft sends and answers no heartbeat while it waits here. That the candidate has won need
+        // not be on disk, except before its entries, and the queue sees to that.
+        let saved = self.read_vote().await?;
+        let is_same_candidate = saved.is_some_and(|saved| saved.leader_id == vote.leader_id);
+        *self.queued_vote.lock() = is_same_candidate.then_some(*vote);
+        if is_same_candidate {
+            self.store.save_vote(encoded, Box::new(drop));
+            return Ok(());
+        }
+        let flush = wait_durable(|done| self.store.save_vote(encoded, done));
+        Ok(self.voting.during(flush).await?)
     }
 
     async fn save_committed(&mut self, committed: Option<LogId>) -> io::Result<()> {
@@ -167,7 +197,10 @@ impl RaftLogStorage<TypeConfig> for LogStore {
                 data: encode_entry(&entry).into(),
             })
             .collect();
-        let done = Box::new(|result: Result<(), StoreError>| {
+        let voting = self.voting.clone();
+        let began = Instant::now();
+        let done = Box::new(move |result: Result<(), StoreError>| {
+            voting.record_flush(began);
             callback.io_completed(result.map_err(io::Error::from));
         });
         self.store.append(rows, done);

@@ -30,6 +30,7 @@ mod stalls;
 mod status;
 mod timeouts;
 mod types;
+mod voting;
 mod wire;
 
 pub use digest::StateDigest;

@@ -13,6 +13,7 @@ use futures::{Stream, StreamExt};
 use keyhole_proto::v1;
 use openraft::alias::SnapshotOf;
 use openraft::errors::{Fatal, RaftError};
+use openraft::raft::VoteResponse;
 use std::io;
 use tonic::{Code, Status};
 
@@ -92,7 +93,11 @@ impl PeerCalls {
     pub async fn pre_vote(&self, request: v1::VoteRequest) -> Result<v1::VoteReply, Status> {
         self.check_recipient(request.to)?;
         let call = codec::vote_request_in(request, self.0.vote()).map_err(invalid)?;
-        let reply = self.0.raft().pre_vote(call).await.map_err(stopped)?;
+        let reply = if self.0.voting.is_in_progress() {
+            VoteResponse::new(self.0.vote(), None, false)
+        } else {
+            self.0.raft().pre_vote(call).await.map_err(stopped)?
+        };
         Ok(codec::vote_reply_out(&reply))
     }
 
@@ -139,6 +144,8 @@ impl PeerCalls {
         request: v1::TransferLeaderRequest,
     ) -> Result<v1::TransferLeaderReply, Status> {
         let call = codec::transfer_in(request).map_err(invalid)?;
+        // Otherwise, the old leader would be elected again while its successor flushes its vote.
+        self.0.voting.expect_result();
         let reply = self.0.raft().handle_transfer_leader(call).await.map_err(fatal)?;
         Ok(codec::transfer_reply_out(reply))
     }

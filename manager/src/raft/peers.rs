@@ -2,9 +2,9 @@
 //!
 //! There are three connections to each manager, so that a long call delays no other: for entries and
 //! commands, for heartbeats, votes and requests, and for snapshots. A connection may take 2 s to
-//! open, a vote 300 ms, and entries 2 s and one more for each 256 KiB. A snapshot has no limit as long
-//! as some of it arrives every 30 s. A connection is replaced when it breaks, or when no call on it was
-//! answered for a second.
+//! open, a pre-vote 300 ms, a vote 10 s, and entries 2 s and one more for each 256 KiB. A snapshot has
+//! no limit as long as some of it arrives every 30 s. A connection is replaced when it breaks, or when
+//! no call on it was answered for a second.
 //!
 //! Invariant: a call goes only to the member that it is meant for. A peer that was not reached is
 //! reported as unreachable, never as having agreed to anything.
@@ -16,6 +16,7 @@ use super::snapshot::SnapshotData;
 use super::stalls::{CallKind, Stalls};
 use super::timeouts::{expire_after, scaled_timeout, with_stall_timeout};
 use super::types::{LogCommand, Peer, TypeConfig, Vote};
+use super::voting::Voting;
 use super::wire::{vote_in, vote_out};
 use crate::codec::encode_envelope;
 use bytes::Bytes;
@@ -54,9 +55,12 @@ const APPEND_TIMEOUT: Duration = Duration::from_secs(2);
 const PROPOSE_TIMEOUT: Duration = Duration::from_secs(10);
 /// Timeout of a request for the read index. The leader needs one round of heartbeats to answer it.
 const READ_INDEX_TIMEOUT: Duration = Duration::from_secs(2);
-/// Timeout of [`Peers::request`]. The slowest of these calls is a transfer of leadership, which may
-/// take 3 s.
+/// Timeout of a vote, which the voter flushes first, perhaps after another flush.
+pub(super) const VOTE_TIMEOUT: Duration = Duration::from_secs(10);
+/// Timeout of [`Peers::request`].
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(5);
+/// Timeout of a request for a transfer of leadership, which waits for an election.
+const HAND_OVER_TIMEOUT: Duration = VOTE_TIMEOUT.saturating_add(REQUEST_TIMEOUT);
 /// How long a manager may search its audit log.
 const AUDIT_TIMEOUT: Duration = Duration::from_secs(600);
 /// How many chunks of a snapshot are read from the store before the connection takes them.
@@ -130,15 +134,22 @@ impl PeerAcknowledgement {
 struct Dialer {
     cluster: ClusterId,
     shared: SharedState,
+    voting: Voting,
     dial: Arc<dyn PeerDialer>,
 }
 
 impl Peers {
     /// Allows calls from now on. `dial` makes the connections.
-    pub(super) fn open(&self, cluster: ClusterId, shared: SharedState, dial: Arc<dyn PeerDialer>) {
+    pub(super) fn open(
+        &self,
+        cluster: ClusterId,
+        shared: SharedState,
+        voting: Voting,
+        dial: Arc<dyn PeerDialer>,
+    ) {
         // `set` fails only if `open` was called before. That call had the same arguments, so the
         // error does not matter.
-        let _ = self.inner.dialer.set(Dialer { cluster, shared, dial });
+        let _ = self.inner.dialer.set(Dialer { cluster, shared, voting, dial });
     }
 
     /// The reason why this manager was removed from the cluster. It is `None` until another manager
@@ -234,11 +245,25 @@ impl Peers {
     where
         F: Future<Output = Result<Response<R>, Status>>,
     {
+        self.request_within(REQUEST_TIMEOUT, member, peer, call).await
+    }
+
+    /// As [`Self::request`], with another timeout.
+    pub(crate) async fn request_within<R, F>(
+        &self,
+        limit: Duration,
+        member: u64,
+        peer: &Peer,
+        call: impl Fn(PeerClient<Channel>) -> F,
+    ) -> Result<R, Status>
+    where
+        F: Future<Output = Result<Response<R>, Status>>,
+    {
         let unavailable = |error: PeerError| Status::unavailable(error.to_string());
         let mut may_retry = true;
         loop {
             let connection = self.connection(member, peer, Lane::Heartbeat).map_err(unavailable)?;
-            let answer = connection.call(expire_after(REQUEST_TIMEOUT), &call).await;
+            let answer = connection.call(expire_after(limit), &call).await;
             self.drop_if_dead(&connection, &answer);
             match answer {
                 Err(PeerError::Status(status)) if may_retry && http2::never_sent(&status) => {
@@ -248,6 +273,14 @@ impl Peers {
                 answer => return answer.map_err(unavailable),
             }
         }
+    }
+
+    /// Asks the leader to transfer leadership to the member `to`, and returns the new leader.
+    pub(crate) async fn hand_over(&self, leader: u64, peer: &Peer, to: u64) -> Result<u64, Status> {
+        let call = |mut client: PeerClient<Channel>| async move {
+            client.hand_over(v1::HandOverRequest { to }).await
+        };
+        Ok(self.request_within(HAND_OVER_TIMEOUT, leader, peer, call).await?.to)
     }
 
     /// Lets another manager search its audit log. The answer is large and may take long.
@@ -298,7 +331,7 @@ impl Peers {
         peer: &Peer,
         lane: Lane,
     ) -> Result<Arc<PeerConnection>, PeerError> {
-        let Some(Dialer { cluster, shared, dial }) = self.inner.dialer.get() else {
+        let Some(Dialer { cluster, shared, dial, .. }) = self.inner.dialer.get() else {
             return Err(PeerError::NotReady { address: peer.address.clone() });
         };
         // Prefer the address in the replicated state, because it is current. `peer` may still have
@@ -489,12 +522,11 @@ impl RaftNetworkV2<TypeConfig> for RaftPeer {
     async fn vote(
         &mut self,
         rpc: VoteRequest<TypeConfig>,
-        option: RPCOption,
+        _option: RPCOption,
     ) -> Result<VoteResponse<TypeConfig>, RPCError<TypeConfig>> {
         let request = codec::vote_request_out(self.target, &rpc);
         let call = |mut client: PeerClient<Channel>| async move { client.vote(request).await };
-        self.call(Lane::Heartbeat, expire_after(option.soft_ttl()), call, codec::vote_reply_in)
-            .await
+        self.call(Lane::Heartbeat, expire_after(VOTE_TIMEOUT), call, codec::vote_reply_in).await
     }
 
     async fn pre_vote(
@@ -502,6 +534,9 @@ impl RaftNetworkV2<TypeConfig> for RaftPeer {
         rpc: VoteRequest<TypeConfig>,
         option: RPCOption,
     ) -> Result<VoteResponse<TypeConfig>, RPCError<TypeConfig>> {
+        if self.peers.inner.dialer.get().is_some_and(|dialer| dialer.voting.is_in_progress()) {
+            return Err(Unreachable::new(&io::Error::other("an election is in progress")).into());
+        }
         let request = codec::vote_request_out(self.target, &rpc);
         let call = |mut client: PeerClient<Channel>| async move { client.pre_vote(request).await };
         let limit = expire_after(option.soft_ttl());

@@ -27,9 +27,9 @@ pub(crate) fn raft_config(cluster: &str) -> Result<Config, ConfigError> {
         election_timeout_min: 400,
         election_timeout_max: 800,
         // This interval limits the network delay between managers, because a heartbeat must be
-        // answered within three quarters of it. A request for a vote must be answered within three
-        // quarters of the shortest election timeout. Entries and snapshots have time limits of
-        // their own.
+        // answered within three quarters of it. A request for a pre-vote must be answered within three
+        // quarters of the shortest election timeout. Votes, entries and snapshots have time
+        // limits of their own.
         heartbeat_interval: 200,
         // A leader that gets no answer from a majority stops its heartbeats for this long. In this
         // time, the leader's lease can end, and then the longest election timeout can pass twice.
@@ -59,7 +59,7 @@ mod tests {
 
     /// `docs/reference/managers.md` promises these limits under "Latency and bandwidth".
     #[test]
-    fn heartbeats_and_votes_tolerate_the_documented_latency() {
+    fn heartbeats_and_pre_votes_tolerate_the_documented_latency() {
         let config = raft_config("c").unwrap();
         let answered = |ttl| RPCOption::new(Duration::from_millis(ttl)).soft_ttl();
         assert_eq!(answered(config.heartbeat_interval), Duration::from_millis(150));

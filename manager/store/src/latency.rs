@@ -4,7 +4,7 @@ use std::time::{Duration, Instant};
 use parking_lot::Mutex;
 
 /// A commit that takes this long is slow. A healthy disk needs a few milliseconds, and a busy hard disk
-/// a tenth of a second. After two seconds, the leader no longer counts on the manager.
+/// a tenth of a second. Managers support flushes of up to two seconds.
 const SLOW_COMMIT_DELAY: Duration = Duration::from_secs(1);
 /// The number of consecutive slow commits after which the disk counts as slow. A single commit may
 /// have had much to write, or may have waited for a backup of the machine.

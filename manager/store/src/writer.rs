@@ -48,6 +48,12 @@ impl StoreWriter {
         }
     }
 
+    /// Whether the queue is empty.
+    #[must_use]
+    pub fn is_idle(&self) -> bool {
+        self.shared.lock().queue.waiting.is_empty()
+    }
+
     /// Commits what is in the queue. Returns `false` when the store has stopped or failed.
     pub fn step(&mut self) -> bool {
         let mut waiting = Vec::new();
@@ -120,7 +126,10 @@ impl StoreWriter {
         let Some(written_at) = self.mark_written_at else { return Ok(()) };
         if !is_running || written_at.elapsed() >= MARK_FLUSH_DELAY {
             self.mark_written_at = None;
+            // Commits wait behind this flush.
+            self.shared.disk_latency.begin_commit();
             self.log.mark.0.sync()?;
+            self.shared.disk_latency.finish_commit();
         }
         Ok(())
     }

@@ -98,10 +98,9 @@ impl Faults {
 
     /// Makes each disk slow or fast, at random.
     fn slow_down(&mut self) {
-        for member in 1..=MANAGERS {
-            let slow = self.rng.one_in(2);
-            self.world.lock().slow.insert(member, slow);
-        }
+        let slowest = if self.rng.one_in(3) { 2000 } else { 400 };
+        let slow = (1..=MANAGERS).filter(|_| self.rng.one_in(2));
+        self.world.lock().slow_disks = slow.map(|member| (member, 50..slowest)).collect();
     }
 
     fn random_member(&mut self) -> u64 {
@@ -259,7 +258,7 @@ impl Faults {
         sim.set_fail_rate(0.0);
         self.world.lock().packet_limits.clear();
         sim.set_max_message_latency(Duration::from_millis(4));
-        self.world.lock().slow.values_mut().for_each(|slow| *slow = false);
+        self.world.lock().slow_disks.clear();
         let down: Vec<u64> = self.down.keys().copied().collect();
         for member in down {
             self.start(sim, member);

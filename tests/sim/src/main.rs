@@ -46,7 +46,7 @@ fn main() -> ExitCode {
     let scene = args.next().map_or(Ok(run::Scene::Faults), |text| text.parse());
     let (Some(seed), Ok(scene)) = (seed, scene) else {
         eprintln!(
-            "usage: keyhole-sim SEED [faults|one-in-reach|back|large-packets|firewall|nobody-is-better|slow|mistakes]"
+            "usage: keyhole-sim SEED [faults|one-in-reach|back|large-packets|firewall|nobody-is-better|slow|slow-disks|mistakes]"
         );
         return ExitCode::from(2);
     };

@@ -42,7 +42,7 @@ pub(crate) fn create_store(world: &World, member: u64) {
     let created =
         Store::create_on(disk.shared(), &fixtures::identity(member), &fixtures::kek(member));
     created.expect("a store can be made");
-    world.slow.insert(member, false);
+    world.slow_disks.remove(&member);
 }
 
 /// Kills a manager. Its next start uses `disk`.
@@ -111,9 +111,11 @@ pub(crate) async fn run(world: World, member: u64) -> turmoil::Result {
 /// Commits the store's queued changes, each time after a simulated disk latency.
 async fn run_writer(world: World, member: u64, mut writer: StoreWriter, mut rng: Rng) {
     loop {
-        let slow = world.lock().slow[&member];
-        let millis = if slow { rng.between(50, 400) } else { rng.between(1, 9) };
-        sleep(Duration::from_millis(millis)).await;
+        sleep(Duration::from_millis(rng.between(1, 9))).await;
+        let slow_flush = world.lock().slow_disks.get(&member).cloned();
+        if let Some(millis) = slow_flush.filter(|_| !writer.is_idle()) {
+            sleep(Duration::from_millis(rng.between(millis.start, millis.end))).await;
+        }
         if !writer.step() {
             return;
         }

@@ -98,6 +98,7 @@ impl Simulation<'_> {
             Scene::Firewall => self.run_firewalled_leader(),
             Scene::ClusterPacketLoss => self.run_cluster_packet_loss(),
             Scene::Slow => self.run_slow_cluster(),
+            Scene::SlowDisks => self.run_slow_disks(),
             Scene::Mistakes => self.run_operator_mistakes(),
         }
     }

@@ -5,6 +5,7 @@
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::hash::{DefaultHasher, Hash, Hasher};
+use std::ops::Range;
 use std::sync::{Arc, Mutex, MutexGuard};
 
 use keyhole_domain::AssignmentDelta;
@@ -90,8 +91,8 @@ pub(crate) struct Inner {
     /// How often each manager and each node has started.
     starts: BTreeMap<u64, u64>,
     pub(crate) orders: BTreeMap<u64, VecDeque<Order>>,
-    /// Whether each manager's disk is slow.
-    pub(crate) slow: BTreeMap<u64, bool>,
+    /// The managers with slow disks, and the milliseconds that a flush takes there.
+    pub(crate) slow_disks: BTreeMap<u64, Range<u64>>,
     /// The largest write that arrives on the connections that one manager makes to another. With 0, it cannot connect.
     pub(crate) packet_limits: BTreeMap<(u64, u64), usize>,
     /// The changes of assignments (deltas) that managers send to nodes, by number. Only the numbers
@@ -136,7 +137,7 @@ impl World {
                 running: BTreeMap::new(),
                 starts: BTreeMap::new(),
                 orders: BTreeMap::new(),
-                slow: BTreeMap::new(),
+                slow_disks: BTreeMap::new(),
                 packet_limits: BTreeMap::new(),
                 deltas: BTreeMap::new(),
                 next_delta_id: 1,

@@ -141,3 +141,9 @@ fn a_slow_or_broken_network_causes_no_election_storm() {
     assert_scene_passes("slow");
     assert_scene_passes("nobody-is-better");
 }
+
+/// ADR 6: a flush may take longer than the election timeout.
+#[test]
+fn slow_disks_elect_a_leader_and_keep_it() {
+    assert_scene_passes("slow-disks");
+}

@@ -55,8 +55,10 @@ fn health(
     let votes = Health::from_voters(&voters.collect(), &reached.collect());
     let has_lost_quorum = raft.leader.is_some() && matches!(votes, Health::NoQuorum { .. });
     if !has_lost_quorum && !managers.iter().any(|manager| manager.leader) {
-        return "no leader: nothing can be changed, but running tasks keep their secrets"
-            .to_owned();
+        let no_leader = "no leader: nothing can be changed, but running tasks keep their secrets";
+        let mut problems = vec![no_leader.to_owned()];
+        problems.extend(slow_disks(sessions));
+        return problems.join("; ");
     }
     if let [first, ..] = diverged {
         return format!(
@@ -85,18 +87,18 @@ fn health(
     if problems.is_empty() { "ok".to_owned() } else { problems.join("; ") }
 }
 
+fn slow_disks(sessions: &ClusterSessions) -> impl Iterator<Item = String> {
+    sessions
+        .slow_disks()
+        .map(|(member, slow)| format!("the disk of manager {member} is slow: {slow}"))
+}
+
 fn manager_problems(
     managers: &[v1::ManagerInfo],
     sessions: &ClusterSessions,
     lagging: &[u64],
 ) -> Vec<String> {
-    let mut problems = Vec::new();
-    for v1::ManagerInfo { member, .. } in managers {
-        let slow = sessions.slow_disk(*member);
-        if !slow.is_empty() {
-            problems.push(format!("the disk of manager {member} is slow: {slow}"));
-        }
-    }
+    let mut problems = Vec::from_iter(slow_disks(sessions));
     for member in lagging {
         problems.push(format!(
             "manager {member} is missing the latest changes; it may still be catching up"

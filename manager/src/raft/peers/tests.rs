@@ -70,7 +70,7 @@ impl FakePeer {
     fn peers(&self) -> Peers {
         let peers = Peers::default();
         let shared = SharedState::new(State::default(), Arc::new(|_| {}));
-        peers.open(cluster(), shared, Arc::new(self.clone()));
+        peers.open(cluster(), shared, Voting::default(), Arc::new(self.clone()));
         peers
     }
 }

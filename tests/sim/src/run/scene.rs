@@ -2,12 +2,15 @@
 //! delays and the order of events.
 //!
 //! Invariant: all invariants are checked after each step, as in every other run.
+use std::ops::Range;
 use std::str::FromStr;
 use std::time::Duration;
 
 use super::Simulation;
 use crate::fixtures::{FOUNDERS, MANAGERS, manager_host};
+use crate::manager;
 use crate::network::SMALL_PACKET;
+use crate::rng::Rng;
 use crate::world::Order;
 
 /// The fault that a simulation is about.
@@ -28,6 +31,8 @@ pub(crate) enum Scene {
     ClusterPacketLoss,
     /// The leader's disk and all links are slow.
     Slow,
+    /// Disks are as slow as the manual allows, and the leader changes.
+    SlowDisks,
     /// Operators restore stale disks, wipe data directories and skew clocks.
     Mistakes,
 }
@@ -44,6 +49,7 @@ impl FromStr for Scene {
             "firewall" => Ok(Self::Firewall),
             "nobody-is-better" => Ok(Self::ClusterPacketLoss),
             "slow" => Ok(Self::Slow),
+            "slow-disks" => Ok(Self::SlowDisks),
             "mistakes" => Ok(Self::Mistakes),
             _ => Err(()),
         }
@@ -67,6 +73,11 @@ const REPLACEMENT_TIMEOUT_MS: u64 = 25_000;
 const INCURABLE_DURATION_MS: u64 = 50_000;
 /// How long the cluster is slow, in simulated milliseconds. A stall would show after a third of this time.
 const SLOW_DURATION_MS: u64 = 20_000;
+/// The milliseconds that a write takes on various disks. On the last, a flush takes two seconds, and a
+/// write may wait for the previous one.
+const DISKS: [Range<u64>; 4] = [1..2, 350..351, 500..2000, 2000..4000];
+/// Time limit for an election and then a write on the slowest disks, in simulated milliseconds.
+const SLOW_FAILOVER_TIMEOUT_MS: u64 = 30_000;
 
 /// The direction of a link between the leader and another manager.
 #[derive(Clone, Copy)]
@@ -82,11 +93,7 @@ impl Simulation<'_> {
     /// A leader that has lost its majority must not prevent a connected majority from electing
     /// another leader.
     pub(super) fn run_partial_partition(&mut self) -> Result<(), String> {
-        for id in FOUNDERS + 1..=MANAGERS {
-            let (leader, _) = self.leader()?;
-            self.world.lock().orders.entry(leader).or_default().push_back(Order::Join(id));
-            self.run_until(JOIN_TIMEOUT_MS, "no one more that votes", |sim| sim.all_vote(id))?;
-        }
+        self.add_remaining_voters()?;
         let (leader, _) = self.leader()?;
         let others: Vec<u64> = (1..=MANAGERS).filter(|id| *id != leader).collect();
         let [isolated, far, other, _near] = others[..] else {
@@ -166,9 +173,50 @@ impl Simulation<'_> {
     /// Slows the leader's disk and all links, which must not cause an election.
     pub(super) fn run_slow_cluster(&mut self) -> Result<(), String> {
         let (leader, _) = self.leader()?;
-        self.world.lock().slow.insert(leader, true);
+        self.world.lock().slow_disks.insert(leader, 50..400);
         self.sim.set_max_message_latency(Duration::from_millis(50));
         self.run_with_max_new_leaders(0, SLOW_DURATION_MS)
+    }
+
+    /// Slow disks keep their leader, hand over in one election, elect another leader when it dies, and
+    /// keep that one. Even seeds have five managers. In the first two of every four seeds, all disks are
+    /// the slowest.
+    pub(super) fn run_slow_disks(&mut self) -> Result<(), String> {
+        let seed = self.world.seed;
+        if seed.is_multiple_of(2) {
+            self.add_remaining_voters()?;
+        }
+        self.run_for(CATCH_UP_TIMEOUT_MS)?;
+        let mut rng = Rng::for_stream(seed, 7);
+        for member in 1..=MANAGERS {
+            let last = DISKS.len() - 1;
+            let kind = if matches!(seed % 4, 1 | 2) { last } else { rng.below(4) as usize };
+            self.world.lock().slow_disks.insert(member, DISKS[kind].clone());
+        }
+        self.run_with_max_new_leaders(0, SLOW_DURATION_MS)?;
+
+        let (leader, _) = self.leader()?;
+        self.world.lock().orders.entry(leader).or_default().push_back(Order::HandOver);
+        self.run_with_max_new_leaders(1, SLOW_DURATION_MS)?;
+
+        let (leader, _) = self.leader()?;
+        let disk = self.world.lock().disks[&leader].after_kill();
+        manager::kill(&self.world, &mut self.sim, leader, disk);
+        let survivor = leader % FOUNDERS + 1;
+        self.world.lock().orders.entry(survivor).or_default().push_back(Order::ProveWritable);
+        self.run_until(SLOW_FAILOVER_TIMEOUT_MS, "slow disks take no write", |sim| {
+            sim.world.lock().proven.contains_key(&survivor)
+        })?;
+        self.run_with_max_new_leaders(0, SLOW_DURATION_MS)
+    }
+
+    fn add_remaining_voters(&mut self) -> Result<(), String> {
+        for id in FOUNDERS + 1..=MANAGERS {
+            let (leader, _) = self.leader()?;
+            self.world.lock().orders.entry(leader).or_default().push_back(Order::Join(id));
+            self.run_until(JOIN_TIMEOUT_MS, "no one more that votes", |sim| sim.all_vote(id))?;
+        }
+        Ok(())
     }
 
     /// Runs for `duration_ms`, and fails if more than `limit` leaders are elected meanwhile.
