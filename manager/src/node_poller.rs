@@ -9,11 +9,18 @@ use keyhole_domain::{NodeId, TaskId};
 use keyhole_proto::v1;
 use parking_lot::Mutex;
 use tokio::sync::mpsc;
-use tokio::time::timeout;
+use tokio::time::{sleep, timeout};
 use tonic::Status;
 
-/// How long a node may take to answer. Other managers wait for this one a little longer.
-const ANSWER_TIMEOUT: Duration = Duration::from_millis(800);
+/// A poll counts its wait in steps, so that time in which this manager cannot run does not count
+/// against the nodes.
+const WAIT_STEP: Duration = Duration::from_millis(100);
+/// How many steps a poll waits for missing answers at least.
+const MIN_STEPS: u32 = 8;
+/// How many steps it waits after each answer, because others may be queued behind it.
+const STEPS_AFTER_ANSWER: u32 = 5;
+/// A poll ends after this time, even if answers are still arriving.
+pub(crate) const POLL_LIMIT: Duration = Duration::from_secs(10);
 
 type StreamItem = Result<v1::AssignmentPart, Status>;
 
@@ -60,17 +67,16 @@ impl NodePoller {
         let question = Some(v1::ReadsQuestion { number, ..question });
         let part = v1::AssignmentPart { question, ..v1::AssignmentPart::default() };
         let mut result = NodeAnswers::default();
-        let count = streams.len();
         // A node whose stream is stuck must not hide the answers of the others.
-        let send = join_all(streams.iter().map(|stream| stream.send(Ok(part.clone()))));
-        let receive = async {
-            while result.0.len() < count
-                && let Some((node, reads)) = answers.recv().await
-            {
-                result.0.insert(node, reads);
-            }
+        let send = async {
+            join_all(streams.iter().map(|stream| stream.send(Ok(part.clone())))).await;
+            std::future::pending().await
         };
-        let _late = timeout(ANSWER_TIMEOUT, async { tokio::join!(send, receive) }).await;
+        let receive = timeout(POLL_LIMIT, result.receive(&mut answers, streams.len()));
+        tokio::select! {
+            _late = receive => {}
+            () = send => {}
+        }
         self.0.lock().pending.remove(&number);
         result
     }
@@ -81,6 +87,31 @@ impl NodePoller {
 pub(crate) struct NodeAnswers(pub(crate) BTreeMap<NodeId, v1::ReadsAnswer>);
 
 impl NodeAnswers {
+    /// Adds answers until there are `count`, or until they stop arriving.
+    async fn receive(
+        &mut self,
+        answers: &mut mpsc::UnboundedReceiver<(NodeId, v1::ReadsAnswer)>,
+        count: usize,
+    ) {
+        let mut steps_left = MIN_STEPS;
+        let mut step = std::pin::pin!(sleep(WAIT_STEP));
+        while self.0.len() < count && steps_left > 0 {
+            tokio::select! {
+                biased;
+                Some((node, answer)) = answers.recv() => {
+                    // A node cannot prolong the wait by repeating itself.
+                    if self.0.insert(node, answer).is_none() {
+                        steps_left = steps_left.max(STEPS_AFTER_ANSWER);
+                    }
+                }
+                () = &mut step => {
+                    steps_left -= 1;
+                    step.set(sleep(WAIT_STEP));
+                }
+            }
+        }
+    }
+
     pub(crate) fn iter(&self) -> impl Iterator<Item = (NodeId, &v1::ReadsAnswer)> {
         self.0.iter().map(|(node, answer)| (*node, answer))
     }
@@ -104,6 +135,55 @@ mod tests {
 
     fn node(number: u8) -> NodeId {
         NodeId::from_entropy([number; 16])
+    }
+
+    /// Polls nodes that answer after these milliseconds. Returns how many answers were counted, and
+    /// how many milliseconds the poll took.
+    async fn poll_with_delays(delays: impl IntoIterator<Item = u64>) -> (usize, u128) {
+        let poller = NodePoller::default();
+        let mut streams = BTreeMap::new();
+        for (number, delay) in (0..).zip(delays) {
+            let (stream, mut parts) = mpsc::channel(1);
+            poller.register(node(number), &stream);
+            streams.insert(node(number), stream);
+            let poller = poller.clone();
+            tokio::spawn(async move {
+                let question = parts.recv().await.unwrap().unwrap().question.unwrap().number;
+                sleep(Duration::from_millis(delay)).await;
+                poller.handle_answer(
+                    node(number),
+                    v1::ReadsAnswer { question, ..Default::default() },
+                );
+            });
+        }
+        let began = tokio::time::Instant::now();
+        let nodes = streams.keys().copied().collect();
+        let answers = poller.poll(v1::ReadsQuestion::default(), &nodes).await;
+        (answers.0.len(), began.elapsed().as_millis())
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn a_poll_waits_while_answers_arrive_but_not_beyond_its_limit() {
+        let every_350_ms = |nodes| (1..=nodes).map(|number| number * 350);
+        assert_eq!(poll_with_delays(every_350_ms(10)).await, (10, 3500));
+        assert_eq!(poll_with_delays(every_350_ms(40)).await, (28, 10_000));
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn a_hung_node_costs_at_most_800_ms() {
+        const NEVER: u64 = 3_600_000;
+        assert_eq!(poll_with_delays([NEVER]).await, (0, 800));
+        assert_eq!(poll_with_delays([10, 250, NEVER]).await, (2, 800));
+        assert_eq!(poll_with_delays([750, 1150, NEVER]).await, (2, 1600));
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn a_stall_of_the_manager_does_not_count_against_the_nodes() {
+        tokio::spawn(async {
+            sleep(Duration::from_millis(10)).await;
+            tokio::time::advance(Duration::from_secs(2)).await;
+        });
+        assert_eq!(poll_with_delays([2300]).await.0, 1);
     }
 
     #[tokio::test(start_paused = true)]

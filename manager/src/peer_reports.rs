@@ -1,6 +1,6 @@
 //! Polls the other managers for what is not replicated: their node sessions and their own health.
 //!
-//! Invariant: a manager that does not answer in time is left out, and its nodes count as not
+//! Invariant: a manager that stops answering is left out, and its nodes count as not
 //! connected.
 
 use std::collections::{BTreeMap, BTreeSet};
@@ -26,11 +26,14 @@ use tonic::transport::Channel;
 use crate::authz::{Action, Authorized};
 use crate::codec::{problem_out, revision_in, revision_out};
 use crate::manager::Manager;
+use crate::node_poller::POLL_LIMIT;
 use crate::raft::{Peer, StateDigest};
 use crate::sessions::{self, NodeSessions, Peer as NodePeer, SessionView, ShownSecrets};
 
-/// How long other managers may take to answer.
+/// How long another manager may be silent.
 const ANSWER_TIMEOUT: Duration = Duration::from_secs(1);
+/// How long a manager may work on an answer, which may include a poll of its nodes.
+const WORK_LIMIT: Duration = POLL_LIMIT.saturating_add(ANSWER_TIMEOUT);
 
 /// How long a manager may take to apply what another one already has.
 const CATCH_UP_TIMEOUT: Duration = Duration::from_millis(500);
@@ -283,41 +286,48 @@ pub(crate) async fn find_duplicate_node(manager: &Manager, run: v1::NodeRun) -> 
     replies.into_iter().map(|(_, reply)| reply.other_run).find(|address| !address.is_empty())
 }
 
-/// Asks all other managers. Those that do not answer in time are left out.
+/// Asks all other managers. Those that fail or fall silent are left out.
 pub(crate) async fn poll_peers(
     manager: &Manager,
     request: v1::SessionsRequest,
 ) -> Vec<(u64, v1::SessionsReply)> {
     let calls = manager.other_managers().into_iter().map(|(member, peer)| {
-        let request = request.clone();
+        let request = &request;
         async move {
-            (member, timeout(ANSWER_TIMEOUT, poll_peer(manager, member, &peer, request)).await)
+            let reply = poll_peer(manager, member, &peer, request).await.inspect_err(|status| {
+                tracing::debug!(why = status.message(), "cannot get a manager's node sessions");
+            });
+            Some((member, reply.ok()?))
         }
     });
-    let mut replies = Vec::new();
-    for (member, result) in join_all(calls).await {
-        match result {
-            Ok(Ok(reply)) => replies.push((member, reply)),
-            Ok(Err(reason)) => {
-                tracing::debug!(why = reason, "cannot get a manager's node sessions")
-            }
-            Err(_elapsed) => tracing::debug!("timed out waiting for a manager's node sessions"),
-        }
-    }
-    replies
+    join_all(calls).await.into_iter().flatten().collect()
 }
 
+/// Waits for a manager's reply as long as the manager answers probes.
 async fn poll_peer(
     manager: &Manager,
     member: u64,
     peer: &Peer,
-    request: v1::SessionsRequest,
-) -> Result<v1::SessionsReply, String> {
+    request: &v1::SessionsRequest,
+) -> Result<v1::SessionsReply, Status> {
     let call = |mut client: PeerClient<Channel>| {
         let request = request.clone();
         async move { client.sessions(request).await }
     };
-    manager.peers().request(member, peer, call).await.map_err(|status| status.message().to_owned())
+    let silence = async {
+        loop {
+            sleep(ANSWER_TIMEOUT / 2).await;
+            let probe = timeout(ANSWER_TIMEOUT / 2, manager.peers().probe(member, peer)).await;
+            if !matches!(probe, Ok(Ok(()))) {
+                return Status::unavailable("it does not answer");
+            }
+        }
+    };
+    tokio::select! {
+        biased;
+        reply = manager.peers().request_within(WORK_LIMIT, member, peer, call) => reply,
+        status = silence => Err(status),
+    }
 }
 
 /// Parses another manager's answer and drops the result. Tests call this with arbitrary bytes.

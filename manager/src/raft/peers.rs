@@ -275,6 +275,15 @@ impl Peers {
         }
     }
 
+    /// Checks that a manager answers, with a request that gives it no work.
+    pub(crate) async fn probe(&self, member: u64, peer: &Peer) -> Result<(), Status> {
+        let call = |mut client: PeerClient<Channel>| async move {
+            let run = Some(v1::NodeRun::default());
+            client.sessions(v1::SessionsRequest { run, ..Default::default() }).await
+        };
+        self.request(member, peer, call).await.map(drop)
+    }
+
     /// Asks the leader to transfer leadership to the member `to`, and returns the new leader.
     pub(crate) async fn hand_over(&self, leader: u64, peer: &Peer, to: u64) -> Result<u64, Status> {
         let call = |mut client: PeerClient<Channel>| async move {
@@ -291,15 +300,7 @@ impl Peers {
         query: v1::ScopedAuditQuestion,
     ) -> Result<v1::AuditAnswer, Status> {
         // Nobody should wait that long for a manager that is off.
-        let probe = |mut client: PeerClient<Channel>| async move {
-            client
-                .sessions(v1::SessionsRequest {
-                    run: Some(Default::default()),
-                    ..Default::default()
-                })
-                .await
-        };
-        self.request(member, peer, probe).await?;
+        self.probe(member, peer).await?;
         let ask = |mut client: PeerClient<Channel>| async move { client.ask_audit(query).await };
         match self.call(member, peer, Lane::Snapshot, expire_after(AUDIT_TIMEOUT), ask).await {
             Err(PeerError::Status(status)) => Err(status),

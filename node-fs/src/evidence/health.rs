@@ -33,7 +33,7 @@ use crate::kernel::cgroups::CgroupRoot;
 use crate::kernel::clock::now;
 use crate::serve::view_updater::UpdaterHandle;
 
-/// A manager waits 800 ms. If a survey takes longer than this, the reply carries the previous one.
+/// A manager may wait only 800 ms. If a survey takes longer than this, the reply carries the previous one.
 const ANSWER_TIMEOUT: Duration = Duration::from_millis(500);
 const REPORT_LIFETIME: Duration = Duration::from_secs(15);
 /// A manager accepts messages of up to 1 MiB.

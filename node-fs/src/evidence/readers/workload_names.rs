@@ -18,7 +18,7 @@ use crate::kernel::cgroups::CgroupRoot;
 use crate::kernel::{docker_engines, engine};
 use crate::memory::registry::Task;
 
-/// A manager waits 800 ms for the whole answer.
+/// A manager may wait only 800 ms for the whole answer.
 const ENGINE_TIMEOUT: Duration = Duration::from_millis(200);
 /// The engines are asked at most this often.
 const LIST_LIFETIME: Duration = Duration::from_secs(2);
