@@ -118,6 +118,13 @@ impl FakeNode {
         self.assignments(self.connect().await?, earlier.live, earlier.last, manager).await
     }
 
+    /// Reports that the node shows the last change of this stream.
+    pub async fn confirm(&self, stream: &AssignmentStream) -> Result<()> {
+        let (mut api, _) = self.connect().await?;
+        api.report(v1::ReportRequest { revision: stream.last, ..Default::default() }).await?;
+        Ok(())
+    }
+
     async fn connect(&self) -> Result<Connection> {
         let (channel, exporter) = connect(&self.address, &self.live).await?;
         Ok((DispatchClient::new(channel).max_decoding_message_size(1 << 30), exporter))
@@ -180,7 +187,7 @@ impl AssignmentStream {
         loop {
             let chunk = self.chunks.message().await?.context("the stream ended early")?;
             if let Some(question) = chunk.question {
-                self.report_reads(question).await?;
+                self.send(self.usual_answer(&question)).await?;
                 continue;
             }
             if !chunk.enc.is_empty() {
@@ -206,7 +213,22 @@ impl AssignmentStream {
         }
     }
 
-    async fn report_reads(&mut self, question: v1::ReadsQuestion) -> Result<()> {
+    /// Waits for the next poll, and skips all changes.
+    pub async fn next_question(&mut self) -> Result<v1::ReadsQuestion> {
+        loop {
+            let chunk = self.chunks.message().await?.context("the stream ended early")?;
+            if let Some(question) = chunk.question {
+                return Ok(question);
+            }
+        }
+    }
+
+    pub async fn send(&self, answer: v1::ReadsAnswer) -> Result<()> {
+        self.answers.send(answer).await.context("the manager takes no answers")
+    }
+
+    /// The answer that `cat` has read version 1 in every task.
+    pub fn usual_answer(&self, question: &v1::ReadsQuestion) -> v1::ReadsAnswer {
         let reads = self
             .live
             .iter()
@@ -221,13 +243,7 @@ impl AssignmentStream {
                 ..Default::default()
             })
             .collect();
-        let answer = v1::ReadsAnswer {
-            question: question.number,
-            reads,
-            complete: true,
-            ..Default::default()
-        };
-        self.answers.send(answer).await.context("the manager takes no answers")
+        v1::ReadsAnswer { question: question.number, reads, complete: true, ..Default::default() }
     }
 }
 

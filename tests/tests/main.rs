@@ -40,6 +40,7 @@ mod isolation;
 mod kernels;
 mod kubelet;
 mod late_files;
+mod late_reports;
 mod leak;
 mod levels;
 mod limits;
