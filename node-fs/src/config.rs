@@ -44,6 +44,9 @@ pub struct NodeConfig {
     /// How long after a task's end another task of its service can start without a manager.
     #[serde(default)]
     pub offline_grace: Duration,
+    /// The least CPU weight of the node's pod or cgroup, on the scale of cgroup v2.
+    #[serde(default)]
+    pub min_cpu_weight: Option<u32>,
     /// How the node finds the cgroup of a caller.
     pub identity: IdentitySource,
     /// The socket for container engines, which is a volume plugin. `None` if there is none.
@@ -88,6 +91,7 @@ impl Default for NodeConfig {
             allow_delegated_parent: false,
             own_namespaces: false,
             offline_grace: Duration::from_secs(3600),
+            min_cpu_weight: None,
             identity: IdentitySource::Auto,
             volume_plugin: None,
             metrics: None,

@@ -31,6 +31,7 @@ use crate::config::NodeConfig;
 use crate::evidence::audit::{self, Audit, AuditError};
 use crate::evidence::health::HealthMonitor;
 use crate::kernel::cgroups::{AdoptError, CgroupError, CgroupRoot, TaskCgroups};
+use crate::kernel::cpu_weight;
 use crate::kernel::handover::{self, HandoverError};
 use crate::memory::registry::RegistryError;
 use crate::memory::state_memfd::{StateError, StateMemory};
@@ -161,6 +162,9 @@ fn serve(config_fd: RawFd, mounter: MounterCommand) -> Result<(), WorkerError> {
 
     // Restore the view and the record of reads.
     let root = Arc::new(CgroupRoot::find()?);
+    if let Some(weight) = config.min_cpu_weight {
+        runtime.spawn(cpu_weight::keep_at_least(weight, root.clone()));
+    }
     let cgroups =
         TaskCgroups::open(root.clone(), &config.cgroup_parent, config.allow_delegated_parent)?;
     let callers = Arc::new(CallerResolver::new(root.clone(), config.identity));

@@ -61,6 +61,8 @@ node:
   # Keep the requests small: an upgrade starts a second pod, which preempts others if it does not fit.
   resources:
     requests: {cpu: 10m, memory: 64Mi}
+  # The node raises its pod's CPU weight to this, so that reads stay fast on a busy machine. 0 leaves it to the request.
+  cpuWeight: 100
   nodeSelector: {}
   tolerations: [{operator: Exists}]
   priorityClassName: system-node-critical

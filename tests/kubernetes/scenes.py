@@ -53,7 +53,10 @@ def chart(cluster: Cluster) -> None:
     for pod in cluster.get("-n keyhole pods")["items"]:
         port = pod["spec"]["containers"][0]["ports"][-1]["containerPort"]
         assert "keyhole_" in cluster.run(f"busybox wget -qO- {pod['status']['podIP']}:{port}/metrics")
+    node = cluster.get(f"-n keyhole pod/{cluster.node_pod()}")["metadata"]["uid"]
+    assert cluster.run(f"cat /sys/fs/cgroup/cpu/kubepods/burstable/pod{node}/cpu.shares") == "1024"
     render = "helm template keyhole packaging/kubernetes --kube-version 1.34.0 --set"
+    assert "CPU_WEIGHT" not in cluster.run(f"{render} node.cpuWeight=0")
     assert "kind: ServiceMonitor" in cluster.run(f"{render} serviceMonitor.enabled=true")
     assert "replica" in cluster.refused(f"{render} manager.replica=5")
 

@@ -123,6 +123,9 @@ pub(crate) struct NodeRunArgs {
     /// How long after a task exits its service can still start tasks while the node is offline
     #[arg(long, value_name = "TIME", value_parser = humantime::parse_duration, default_value = "1h")]
     offline_grace: Duration,
+    /// Raise the CPU weight of this node's pod or cgroup to at least this; a unit has 100
+    #[arg(long, value_name = "WEIGHT", value_parser = clap::value_parser!(u32).range(1..=10_000))]
+    min_cpu_weight: Option<u32>,
     /// Assume that all tasks run in the same container as this node
     #[arg(long)]
     own_namespaces: bool,
@@ -269,6 +272,7 @@ impl NodeRunArgs {
             allow_delegated_parent: self.allow_delegated_parent,
             own_namespaces: self.own_namespaces,
             offline_grace: self.offline_grace,
+            min_cpu_weight: self.min_cpu_weight,
             volume_plugin: (self.volume_plugin != Path::new("none")).then_some(self.volume_plugin),
             metrics: self.metrics.metrics,
             kubernetes: self

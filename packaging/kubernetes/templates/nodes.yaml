@@ -54,6 +54,10 @@ spec:
             {{- end }}
           env:
             - {name: MACHINE, valueFrom: {fieldRef: {fieldPath: spec.nodeName}}}
+            {{- /* `--reuse-values` from an older chart has no such value, and an older image ignores a variable. */}}
+            {{- with dig "cpuWeight" 100 .Values.node | int }}
+            - {name: KEYHOLE_NODE_RUN_MIN_CPU_WEIGHT, value: {{ quote . }}}
+            {{- end }}
             {{- include "keyhole.entries" .Values.node.extraEnv | indent 12 }}
           ports: [{name: metrics, containerPort: 9465}]
           # Not /readyz, which fails without a manager: a pod that is not ready is deleted before its successor

@@ -2,7 +2,7 @@
 //! three managers, 10,000 nodes, 4,000 tasks, and 10,000 new values at once. As in the tests, the
 //! daemons, mounts and disks are real.
 //!
-//! Usage: `bench [a|b|c|d|e|f|g|h|i|j|v]… [--json FILE] [--gate]`. The script `scripts/bench` builds this
+//! Usage: `bench [a|b|c|d|e|f|g|h|i|j|l|v]… [--json FILE] [--gate]`. The script `scripts/bench` builds this
 //! program and the `keyhole` that it measures.
 //!
 //! Invariants: every aim is written in this program and nowhere else. If the benchmark compares two
@@ -11,6 +11,7 @@
 mod audit;
 mod bare;
 mod breach;
+mod busy;
 mod cluster;
 mod create;
 mod cycle;
@@ -32,7 +33,7 @@ use std::process::ExitCode;
 
 use figure::Report;
 
-const USAGE: &str = "usage: bench [a|b|c|d|e|f|g|h|i|j|v]… [--json FILE] [--gate]
+const USAGE: &str = "usage: bench [a|b|c|d|e|f|g|h|i|j|l|v]… [--json FILE] [--gate]
   a  open+fstat+read+close through the mount, against tmpfs
   b  from exec of `keyhole secret rotate` to the new bytes in a running task
   c  creates per second, against the disk's fdatasync and Docker Swarm
@@ -43,6 +44,7 @@ const USAGE: &str = "usage: bench [a|b|c|d|e|f|g|h|i|j|v]… [--json FILE] [--ga
   h  10,000 secrets rotated with one command
   i  rotations with one template and with 1,000
   j  answers from an audit with a million lines, and with ten million
+  l  reads while applications keep all processors busy
   v  deliveries, memory, writes and a lost leader, against Vault with its agent
   --json FILE  also writes the figures there
   --gate       exit 1 when a gated aim is missed";
@@ -58,9 +60,10 @@ fn main() -> ExitCode {
     let args: Vec<String> = std::env::args().skip(1).collect();
     let args: Vec<&str> = args.iter().map(String::as_str).collect();
     match args.as_slice() {
-        // The benchmark runs these two commands inside a task, for its parts a and b.
+        // The benchmark runs these commands inside a task, for its parts a, b and l.
         ["cycle", spec] => cycle::run(spec),
         ["poll", path] => rotate::poll(path.as_ref()),
+        ["paced", path] => busy::paced(path.as_ref()),
         args => match parse_args(args) {
             Some(options) => measure(&options),
             None => {
@@ -78,14 +81,14 @@ fn parse_args(args: &[&str]) -> Option<Options> {
         match *arg {
             "--gate" => options.gate = true,
             "--json" => options.json = Some(args.next()?.into()),
-            "a" | "b" | "c" | "d" | "e" | "f" | "g" | "h" | "i" | "j" | "v" => {
+            "a" | "b" | "c" | "d" | "e" | "f" | "g" | "h" | "i" | "j" | "l" | "v" => {
                 options.parts.extend(arg.chars())
             }
             _ => return None,
         }
     }
     if options.parts.is_empty() {
-        options.parts = ('a'..='j').chain(['v']).collect();
+        options.parts = ('a'..='j').chain(['l', 'v']).collect();
     }
     Some(options)
 }
@@ -104,6 +107,7 @@ fn measure(options: &Options) -> ExitCode {
             'g' => tasks::measure(),
             'h' => breach::measure(),
             'i' => templates::measure(),
+            'l' => busy::measure(),
             'v' => vault::measure(),
             _ => audit::measure(),
         });
@@ -125,7 +129,7 @@ mod tests {
 
     #[test]
     fn parts_and_options_come_in_any_order_and_none_means_all() {
-        let all = Options { parts: ('a'..='j').chain(['v']).collect(), ..Options::default() };
+        let all = Options { parts: ('a'..='j').chain(['l', 'v']).collect(), ..Options::default() };
         assert_eq!(parse_args(&[]), Some(all));
         let some = Options { parts: vec!['c', 'a'], json: Some("x".into()), gate: true };
         assert_eq!(parse_args(&["c", "--json", "x", "--gate", "a"]), Some(some));
