@@ -75,6 +75,8 @@ fn a_task_is_unknown_unless_its_report_arrives_whole_and_in_time() {
             assert_eq!(state(manager).stdout, "unknown\n", "{fault:?}");
             let waited = wait_for_reads(manager, "2s");
             assert_eq!(waited.code, 1, "{fault:?}: {waited:?}");
+            assert!(waited.stderr.contains("may still be in use"), "{fault:?}: {waited:?}");
+            assert!(!waited.stderr.contains("roll back"), "{fault:?}: {waited:?}");
         }
     }
 }

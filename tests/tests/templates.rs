@@ -35,7 +35,9 @@ fn failed_wait(cluster: &Cluster, secret: &str, value: &str) -> String {
     let words = ["secret", "rotate", "--wait=read", "--wait-timeout=1s", secret, "-"];
     let output = cluster.keyhole_with(words, value.as_bytes());
     assert_eq!(output.code, 1, "{}", output.stderr);
-    assert!(output.stderr.contains("old versions are still in use"), "{}", output.stderr);
+    let is_unknown = output.stderr.contains("version in use is unknown");
+    let reason = if is_unknown { "may still be in use" } else { "are still in use" };
+    assert!(output.stderr.contains(reason), "{}", output.stderr);
     output.stderr
 }
 

@@ -8,7 +8,7 @@ use std::time::Duration;
 
 use keyhole_client::manager::{ManagerClient, object_request};
 use keyhole_client::secrets::rollouts;
-use keyhole_domain::rollback_command;
+use keyhole_domain::{Verdict, rollback_command};
 use keyhole_proto::v1::{self, rollout_info::Phase};
 use keyhole_terminal::console::Console;
 use keyhole_terminal::failure::Failure;
@@ -29,6 +29,8 @@ const MAX_LINES: usize = 20;
 struct PollResult {
     /// Maps each task with an old version to the names of the affected secrets.
     users: BTreeMap<String, Vec<String>>,
+    /// Whether any of them is known to have an old version. The others may be silent.
+    is_use_certain: bool,
     /// The programs that have yet to be notified or watched.
     unproven: Vec<String>,
     /// The restarted programs without a successor, on nodes without rollouts.
@@ -163,6 +165,8 @@ impl PollResult {
         for user in readers::users(status) {
             self.users.entry(user).or_default().push(name.clone());
         }
+        self.is_use_certain |=
+            status.tasks.iter().any(|file| readers::uses_old(file, status.current) == Verdict::Yes);
         self.evidence.extend(prefixed(vec![readers::evidence(status)]));
         self.evidence.extend(prefixed(readers::idle_holders(status)));
         self.unproven.extend(prefixed(survival::unproven(status)));
@@ -222,6 +226,9 @@ impl PollResult {
             .collect();
         let (reason, lines, advice) = if !self.failures.is_empty() {
             ("it does not work", self.failures, rollback_advice)
+        } else if !users.is_empty() && !self.is_use_certain {
+            let advice = vec!["to find the cause: keyhole status".to_owned()];
+            ("old versions may still be in use", [self.pending, users].concat(), advice)
         } else if !users.is_empty() {
             let advice = if self.pending.is_empty() {
                 self.reload_advice

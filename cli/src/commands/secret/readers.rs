@@ -27,7 +27,7 @@ pub(super) fn is_outdated(task: &v1::TaskDelivery) -> Verdict {
 }
 
 /// Whether the task may use another version than the current one, in its processes or its files.
-fn uses_old(task: &v1::TaskDelivery, current: u64) -> Verdict {
+pub(super) fn uses_old(task: &v1::TaskDelivery, current: u64) -> Verdict {
     let in_files = match task.version {
         // A task that has no files, and is to get none.
         0 if task.entitled == 0 => Verdict::No,
