@@ -26,6 +26,7 @@ use tokio::time::{Instant, timeout_at};
 pub use self::persist::SavedCrashWatches;
 use crate::evidence::exits::ExitLog;
 use crate::evidence::members::TaskMembers;
+use crate::evidence::workload::Workload;
 use crate::kernel::cgroups::CgroupRoot;
 use crate::kernel::clock::now;
 use crate::kernel::process_handle::{ProcessHandle, TICK_NANOS, started_at};
@@ -118,6 +119,11 @@ impl CrashWatcher {
             Some(path) => Some(self.cgroups.path().join(path.trim_start_matches('/'))),
             None => registered.as_ref().and_then(|task| Some(task.cgroup()?.path.clone())),
         };
+        // A unit's cgroup is removed when its program exits, and cannot be identified after that.
+        let workload = registered
+            .as_ref()
+            .map(|task| Workload::identify(&self.cgroups, task, container))
+            .filter(|workload| *workload != Workload::Process);
         let container = container.map(str::to_owned);
         let exits = self.exits.clone();
         let crash_watcher = self.clone();
@@ -126,7 +132,9 @@ impl CrashWatcher {
             let search = tokio::task::spawn_blocking(move || {
                 let main = find_main_process(cgroup, candidate)?;
                 if let Some(task) = registered {
-                    exits.watch(exits.describe(&task, &main, container.as_deref()), &main);
+                    let mut run = exits.describe(&task, &main, container.as_deref());
+                    run.workload = workload.unwrap_or(run.workload);
+                    exits.watch(run, &main);
                 }
                 Some(main)
             });
