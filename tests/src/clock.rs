@@ -70,11 +70,12 @@ impl Clock {
     }
 }
 
-/// The path of libfaketime. Debian names the library's directory after the machine's architecture, so
-/// this function looks into all directories.
+/// The path of libfaketime's variant for threads. With the other one, a thread can see the clock run
+/// backwards after a change. Debian names the library's directory after the machine's architecture,
+/// so this function looks into all directories.
 fn library() -> PathBuf {
     let dirs = std::fs::read_dir("/usr/lib").expect("any Linux has it");
-    dirs.filter_map(|dir| Some(dir.ok()?.path().join("faketime/libfaketime.so.1")))
+    dirs.filter_map(|dir| Some(dir.ok()?.path().join("faketime/libfaketimeMT.so.1")))
         .find(|library| library.exists())
         .expect("libfaketime is installed (scripts/install-needs)")
 }
