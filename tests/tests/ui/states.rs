@@ -103,8 +103,10 @@ fn rows_appear_before_their_states_and_do_not_look_healthy() {
     assert!(ui.updates("/").next().unwrap().contains(r#""preview":false"#));
 }
 
-/// Stops only when the test allows it, and crashes with the value `bad`.
-const APP: &str = r#"trap 'until rm /tmp/test/go; do sleep 0.1; done 2>/dev/null; exit 0' TERM
+/// Stops only when the test allows it, and crashes with the value `bad`. systemd also signals
+/// processes that start during the stop, so `rm` has to ignore SIGTERM.
+const APP: &str = r#"stop() { trap '' TERM; until rm /tmp/test/go; do sleep 0.1; done 2>/dev/null; exit 0; }
+trap stop TERM
 read -r value </run/secrets/pw; [ $value != bad ] || exit 3; sleep 999 & wait"#;
 const UNIT: &str = "[Service]
 LoadCredential=web:/run/keyhole/credentials.sock
