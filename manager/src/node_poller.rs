@@ -170,7 +170,7 @@ mod tests {
     }
 
     #[tokio::test(start_paused = true)]
-    async fn a_hung_node_costs_at_most_800_ms() {
+    async fn a_hung_node_is_awaited_for_800_ms_or_for_500_ms_after_the_last_answer() {
         const NEVER: u64 = 3_600_000;
         assert_eq!(poll_with_delays([NEVER]).await, (0, 800));
         assert_eq!(poll_with_delays([10, 250, NEVER]).await, (2, 800));

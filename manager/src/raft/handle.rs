@@ -509,7 +509,7 @@ impl RaftHandle {
             });
         };
 
-        // A target that lacks an entry declines, and another manager may be elected instead.
+        // A target that lacks an entry refuses, and another manager may be elected instead.
         let has_log = |now: &RaftStatus| {
             now.followers.get(&to).is_none_or(|progress| progress.matched >= status.last_log)
         };

@@ -193,7 +193,8 @@ mod tests {
     #[test]
     fn the_reply_to_an_append_survives_the_wire_unless_it_contradicts_the_call() {
         let at = |index| log_id(LogPosition { term: 3, index });
-        let (previous, last) = (Some(at(4)), Some(at(9)));
+        let previous = Some(at(4));
+        let last = Some(at(9));
         let conflict = Err(AppendError::Conflict { log_id: at(4), hint: None });
         let higher = Err(AppendError::HigherVote(Vote::new(4, 1)));
         for reply in [Ok(last), Ok(Some(at(6))), conflict.clone(), higher] {

@@ -481,7 +481,8 @@ impl RaftNetworkV2<TypeConfig> for RaftPeer {
             return Err(Unreachable::new(&io::Error::other("this leader is stepping down")).into());
         }
         let has_entries = !rpc.entries.is_empty();
-        let (previous, last) = (rpc.prev_log_id, rpc.last_log_id());
+        let previous = rpc.prev_log_id;
+        let last = rpc.last_log_id();
         let term = rpc.vote.leader_id.term;
         let request = codec::append_out(self.target, rpc);
         let within = if request.entries.is_empty() {

@@ -113,7 +113,9 @@ async fn run_writer(world: World, member: u64, mut writer: StoreWriter, mut rng:
     loop {
         sleep(Duration::from_millis(rng.between(1, 9))).await;
         let slow_flush = world.lock().slow_disks.get(&member).cloned();
-        if let Some(millis) = slow_flush.filter(|_| !writer.is_idle()) {
+        if let Some(millis) = slow_flush
+            && !writer.is_idle()
+        {
             sleep(Duration::from_millis(rng.between(millis.start, millis.end))).await;
         }
         if !writer.step() {

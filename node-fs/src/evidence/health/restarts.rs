@@ -178,9 +178,11 @@ impl Order {
         }
         // A survey lists the exits before it asks the platform, so only the next survey is sure to
         // contain the successor's exit. That exit is the cause that the operator should be given.
-        let was_down = self.was_down;
-        self.was_down |= down_reason.is_some();
-        self.error.clone().or(down_reason.filter(|_| was_down))
+        if self.error.is_none() && !self.was_down {
+            self.was_down = down_reason.is_some();
+            return None;
+        }
+        self.error.clone().or(down_reason)
     }
 }
 
