@@ -34,10 +34,11 @@ ALLOWED = {
     "cli": {"domain", "proto", "secmem", "wire", "manager", "node-fs", "rotator", "launcher", "terminal", "client",
             "docker"},
     "decoders": {"domain", "proto", "secmem", "wire", "state", "evidence", "view", "manager", "node-fs", "rotator",
-                 "memdisk", "render"},
+                 "launcher", "memdisk", "render"},
     "sim": {"domain", "proto", "secmem", "wire", "state", "manager", "rotator", "memdisk"},
     "memdisk": {"store"},
-    "tests": {"domain", "proto", "secmem", "wire", "state", "evidence", "view", "manager", "node-fs", "rotator"},
+    "tests": {"domain", "proto", "secmem", "wire", "state", "evidence", "view", "manager", "node-fs", "rotator",
+              "launcher"},
 }
 # What pure crates may use of the world, outside tests.
 PURE = {

@@ -1,20 +1,60 @@
-//! Parses the file of `--env-file`: lines of `NAME=VALUE`, quoted as for a shell.
+//! Parses `.env` files, for `--env-file` of both `keyhole run` and `keyhole secret import`.
 //!
-//! Invariants: each value equals what `set -a; . FILE` would yield, or the file is rejected; the
-//! exception is that operators, such as a URL's `&`, stay literal. No error quotes the file.
+//! Invariants: values are borrowed from the file, so parsing leaves no copy of them. An error has
+//! the line and the reason, but no part of a value.
 
-use std::ffi::OsString;
+mod shell_word;
+#[cfg(test)]
+mod tests;
+mod value;
+
+use std::collections::BTreeMap;
 use std::fmt;
-use std::os::unix::ffi::OsStringExt;
 
+use self::value::{Piece, RawValue};
 use crate::variable::check_value;
 
+/// The limit for the size of an imported file, and for the bytes that references add to any file.
+pub const MAX_FILE_BYTES: usize = 4 << 20;
+
 const UTF8_BOM: &[u8] = b"\xef\xbb\xbf";
+const LONE_RETURN: &str = "a line ends with CR alone; save the file with LF or CRLF";
+
+/// Who reads the file. All dialects agree where Compose and python-dotenv do, except as stated.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum EnvDialect {
+    /// Also reads what the template functions `sh` and `env` write, which can be any bytes.
+    Run,
+    /// Needs UTF-8, and one value for each name.
+    Import,
+    /// As `Import`, but keeps references and disputed syntax verbatim. The last value of a name wins.
+    Literal,
+}
+
+pub struct EnvVariable<'a> {
+    /// The line on which the assignment starts.
+    pub line: usize,
+    pub name: &'a str,
+    /// What some parsers read differently in this value, phrased to follow the word "has".
+    pub caveat: Option<&'static str>,
+    pieces: Vec<&'a [u8]>,
+}
+
+impl EnvVariable<'_> {
+    /// May be empty.
+    pub fn value(&self) -> Vec<u8> {
+        self.pieces.concat()
+    }
+
+    fn bytes(&self) -> impl Iterator<Item = &u8> {
+        self.pieces.iter().copied().flatten()
+    }
+}
 
 #[derive(Debug, PartialEq, Eq)]
-pub(crate) struct EnvFileError {
+pub struct EnvFileError {
     line: usize,
-    reason: &'static str,
+    reason: String,
 }
 
 impl fmt::Display for EnvFileError {
@@ -23,29 +63,188 @@ impl fmt::Display for EnvFileError {
     }
 }
 
-/// Returns the variables in file order.
-pub(crate) fn parse(file: &[u8]) -> Result<Vec<(OsString, OsString)>, EnvFileError> {
-    let mut rest = file.strip_prefix(UTF8_BOM).unwrap_or(file);
-    let mut variables = Vec::new();
-    loop {
-        take_while(&mut rest, |byte| b" \t\n".contains(&byte));
-        let start = file.len() - rest.len();
-        let error = |reason| EnvFileError {
-            line: 1 + file[..start].iter().filter(|byte| **byte == b'\n').count(),
-            reason,
-        };
-        match rest {
-            [] => return Ok(variables),
-            [b'\r'] | [b'\r', b'\r' | b'\n', ..] => rest = &rest[1..],
-            [b'\r', ..] => {
-                return Err(error("a line ends with CR alone: save the file with LF or CRLF"));
-            }
-            [b'#', ..] => {
-                take_while(&mut rest, |byte| !b"\r\n".contains(&byte));
-            }
-            _ => variables.push(parse_assignment(&mut rest).map_err(error)?),
-        }
+impl std::error::Error for EnvFileError {}
+
+/// Returns the variables in file order, each name once.
+pub fn parse(file: &[u8], dialect: EnvDialect) -> Result<Vec<EnvVariable<'_>>, EnvFileError> {
+    if dialect != EnvDialect::Run {
+        check_encoding(file)?;
     }
+    let mut parser =
+        Parser { dialect, variables: Vec::new(), positions: BTreeMap::new(), expanded_bytes: 0 };
+    let mut rest = file.strip_prefix(UTF8_BOM).unwrap_or(file);
+    let mut line = 1;
+    while !rest.is_empty() {
+        let start = rest;
+        parser.parse_line(line, &mut rest).map_err(|reason| EnvFileError { line, reason })?;
+        line += count(b'\n', &start[..start.len() - rest.len()]);
+    }
+    Ok(parser.variables)
+}
+
+fn check_encoding(file: &[u8]) -> Result<(), EnvFileError> {
+    let invalid = str::from_utf8(file).err().map(|error| error.valid_up_to());
+    let is_lone_return = |at: &usize| file[*at] == b'\r' && file.get(at + 1) != Some(&b'\n');
+    let (at, reason) = if let Some(at) = invalid.or(file.iter().position(|byte| *byte == 0)) {
+        (at, "this is not UTF-8, but perhaps UTF-16 or Latin-1; save the file as UTF-8")
+    } else if let Some(at) = (0..file.len()).find(is_lone_return) {
+        (at, LONE_RETURN)
+    } else {
+        return Ok(());
+    };
+    Err(EnvFileError { line: 1 + count(b'\n', &file[..at]), reason: reason.to_owned() })
+}
+
+struct Parser<'a> {
+    dialect: EnvDialect,
+    variables: Vec<EnvVariable<'a>>,
+    positions: BTreeMap<&'a str, usize>,
+    expanded_bytes: usize,
+}
+
+impl<'a> Parser<'a> {
+    /// Consumes one assignment, comment or blank line.
+    fn parse_line(&mut self, line: usize, rest: &mut &'a [u8]) -> Result<(), String> {
+        let Some(name) = take_name(rest) else {
+            if is_blank_or_comment(take_line(rest)?) {
+                return Ok(());
+            }
+            return Err("this is not NAME=VALUE in UTF-8; a name has only letters, digits and \
+                        _.-, and a value of several lines needs quotes"
+                .to_owned());
+        };
+
+        let mut variable = EnvVariable { line, name, caveat: None, pieces: Vec::new() };
+        if self.dialect == EnvDialect::Run
+            && let Some(pieces) = shell_word::take(rest)?
+        {
+            for piece in pieces {
+                self.push_text(piece, &mut variable);
+            }
+        } else {
+            self.evaluate(&RawValue::take(rest)?, &mut variable)?;
+        }
+        self.add(variable)
+    }
+
+    fn evaluate(
+        &mut self,
+        raw: &RawValue<'a>,
+        variable: &mut EnvVariable<'a>,
+    ) -> Result<(), String> {
+        let pieces = raw.pieces();
+        variable.caveat = raw.caveat();
+        if self.dialect == EnvDialect::Literal {
+            let is_reference = |piece: &Piece<'_>| matches!(piece, Piece::Reference(_));
+            match &pieces {
+                Err(syntax) => variable.caveat = Some(syntax),
+                Ok(pieces) if pieces.iter().any(is_reference) => {
+                    variable.caveat = Some("a reference")
+                }
+                Ok(_) => {}
+            }
+            if variable.caveat.is_some() {
+                self.push_text(raw.text, variable);
+                return Ok(());
+            }
+        }
+
+        for piece in pieces.map_err(|syntax| self.ambiguous(syntax))? {
+            match piece {
+                Piece::Text(text) => self.push_text(text, variable),
+                Piece::Escaped(byte) => variable.pieces.push(byte),
+                Piece::Reference(name) => self.push_reference(name, variable)?,
+            }
+        }
+        if self.dialect == EnvDialect::Import && raw.is_base64_padding() {
+            return Err(self.ambiguous("only a =, like the last line of Base64 without quotes"));
+        }
+        Ok(())
+    }
+
+    /// Omits the name: if the previous line lost its quotes, the name is part of a value.
+    fn ambiguous(&self, syntax: &str) -> String {
+        let advice = match self.dialect {
+            EnvDialect::Run => "add | sh in the template",
+            _ => "add --literal to import all values as written",
+        };
+        format!(
+            "the value has {syntax}, which .env parsers interpret differently; put it in single \
+             quotes, or {advice}"
+        )
+    }
+
+    /// An import turns CRLF into LF. `run` must not, because the CR may be part of a secret.
+    fn push_text(&self, text: &'a [u8], variable: &mut EnvVariable<'a>) {
+        let is_dropped = |byte: &u8| self.dialect != EnvDialect::Run && *byte == b'\r';
+        variable.pieces.extend(text.split(is_dropped).filter(|piece| !piece.is_empty()));
+    }
+
+    fn push_reference(&mut self, name: &str, variable: &mut EnvVariable<'a>) -> Result<(), String> {
+        let earlier = self.positions.get(name).map(|position| &self.variables[*position]).ok_or(
+            "the value refers to a variable that no earlier line sets; set that first, or put the \
+             value in single quotes if it is plain text",
+        )?;
+        self.expanded_bytes += earlier.bytes().count();
+        if self.expanded_bytes > MAX_FILE_BYTES {
+            let limit = MAX_FILE_BYTES >> 20;
+            return Err(format!("the references add more than {limit} MiB; split the file"));
+        }
+        if earlier.caveat.is_some() {
+            variable.caveat = Some("a reference to an ambiguous value");
+        }
+        variable.pieces.extend(&earlier.pieces);
+        Ok(())
+    }
+
+    fn add(&mut self, variable: EnvVariable<'a>) -> Result<(), String> {
+        if self.dialect == EnvDialect::Run {
+            check_value(variable.name.as_bytes(), &variable.value())?;
+        }
+        let position = *self.positions.entry(variable.name).or_insert(self.variables.len());
+        match self.variables.get_mut(position) {
+            None => self.variables.push(variable),
+            Some(first)
+                if self.dialect == EnvDialect::Import && first.bytes().ne(variable.bytes()) =>
+            {
+                return Err(format!(
+                    "{} already has a different value in line {}; remove one, or add --literal \
+                     to use the last value",
+                    first.name, first.line
+                ));
+            }
+            Some(first) => *first = variable,
+        }
+        Ok(())
+    }
+}
+
+/// Consumes `NAME=` or `export NAME=`, if `rest` starts with one.
+fn take_name<'a>(rest: &mut &'a [u8]) -> Option<&'a str> {
+    let is_in_name = |byte: u8| byte.is_ascii_alphanumeric() || b"_.-".contains(&byte);
+    let mut after = *rest;
+    take_while(&mut after, is_blank);
+    let mut name = take_while(&mut after, is_in_name);
+    take_while(&mut after, is_blank);
+    if name == b"export" && !after.starts_with(b"=") {
+        name = take_while(&mut after, is_in_name);
+        take_while(&mut after, is_blank);
+    }
+    if name.is_empty() {
+        return None;
+    }
+    *rest = after.strip_prefix(b"=")?;
+    str::from_utf8(name).ok()
+}
+
+/// Consumes the current line, and returns it without its line ending.
+fn take_line<'a>(rest: &mut &'a [u8]) -> Result<&'a [u8], &'static str> {
+    let line = take_while(rest, |byte| !b"\r\n".contains(&byte));
+    take_while(rest, |byte| byte == b'\r');
+    if !rest.is_empty() {
+        *rest = rest.strip_prefix(b"\n").ok_or(LONE_RETURN)?;
+    }
+    Ok(line)
 }
 
 fn take_while<'a>(rest: &mut &'a [u8], predicate: impl Fn(u8) -> bool) -> &'a [u8] {
@@ -54,142 +253,15 @@ fn take_while<'a>(rest: &mut &'a [u8], predicate: impl Fn(u8) -> bool) -> &'a [u
     prefix
 }
 
-fn parse_assignment(rest: &mut &[u8]) -> Result<(OsString, OsString), &'static str> {
-    *rest = rest.strip_prefix(b"export ").unwrap_or(rest).trim_ascii_start();
-    let name = take_while(rest, |byte| byte.is_ascii_alphanumeric() || byte == b'_');
-    if name.first().is_none_or(u8::is_ascii_digit) || !rest.starts_with(b"=") {
-        return Err(
-            "write NAME=VALUE in UTF-8, with letters, digits and _ in the name, and no space before =",
-        );
-    }
-    *rest = &rest[1..];
-    let value = parse_value(rest)?;
-    take_while(rest, |byte| b" \t".contains(&byte));
-    if !matches!(rest, [] | [b'\r' | b'\n' | b'#', ..]) {
-        return Err(
-            "the value has a space outside quotes: put it in single quotes, or add | sh in the \
-             template",
-        );
-    }
-    check_value(name, &value)?;
-    Ok((OsString::from_vec(name.to_vec()), OsString::from_vec(value)))
+fn is_blank(byte: u8) -> bool {
+    byte == b' ' || byte == b'\t'
 }
 
-fn parse_value(rest: &mut &[u8]) -> Result<Vec<u8>, &'static str> {
-    const SPECIAL: &[u8] = b"$`\\";
-    const EXPANSION_ERROR: &str = r"the value has $, ` or \ outside single quotes, which a shell would expand: put it in single quotes, or add | sh in the template";
-    let mut value = Vec::new();
-    let initial_len = rest.len();
-    loop {
-        let is_start = rest.len() == initial_len;
-        let plain = take_while(rest, |byte| {
-            !byte.is_ascii_whitespace() && !b"'\"".contains(&byte) && !SPECIAL.contains(&byte)
-        });
-        // A shell expands `~` at the start of the value, and after each colon. It expands `~word`
-        // only if that user exists, and a password may start like that.
-        let mut segments = plain.split(|byte| *byte == b':');
-        if !is_start {
-            // The first segment follows a quote.
-            segments.next();
-        }
-        if segments.filter_map(tilde_user).any(|user| user.is_empty() || is_in_etc_passwd(user)) {
-            return Err(
-                "the value has a ~ outside quotes, which a shell would expand: write the full \
-                 path or quote it, or add | sh in the template",
-            );
-        }
-        value.extend(plain);
-
-        match *rest {
-            [b'\\', b'\'', after @ ..] => {
-                value.push(b'\'');
-                *rest = after;
-            }
-            [quote @ (b'\'' | b'"'), after @ ..] => {
-                *rest = after;
-                let quoted = take_while(rest, |byte| byte != *quote);
-                if *quote == b'"' && quoted.iter().any(|byte| SPECIAL.contains(byte)) {
-                    return Err(EXPANSION_ERROR);
-                }
-                value.extend(quoted);
-                *rest = rest.get(1..).ok_or(
-                    "a quote is not closed: put the value in single quotes, or add | sh in the \
-                     template",
-                )?;
-            }
-            [b'$' | b'`' | b'\\', ..] => return Err(EXPANSION_ERROR),
-            _ => return Ok(value),
-        }
-    }
+fn is_blank_or_comment(line: &[u8]) -> bool {
+    line.trim_ascii_start().starts_with(b"#")
+        || str::from_utf8(line).is_ok_and(|line| line.trim().is_empty())
 }
 
-/// Returns `USER` for `~USER`, alone or before a slash. It is empty for a plain `~`.
-fn tilde_user(mut text: &[u8]) -> Option<&[u8]> {
-    take_while(&mut text, |byte| byte != b'/').strip_prefix(b"~")
-}
-
-fn is_in_etc_passwd(user: &[u8]) -> bool {
-    let users = std::fs::read("/etc/passwd").unwrap_or_default();
-    users
-        .split(|byte| *byte == b'\n')
-        .any(|line| line.split(|byte| *byte == b':').next() == Some(user))
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn accepts_bom_crlf_comments_and_quotes() {
-        let file = "\u{feff}# it's\r\n\r\nexport A=x#y # z\r\n  B='it'\\''s\n$x'\"y z\"\r\nURL=a?b=1&c=%20\nC=";
-        let expected = [("A", "x#y"), ("B", "it's\n$xy z"), ("URL", "a?b=1&c=%20"), ("C", "")];
-        assert_eq!(
-            parse(file.as_bytes()).unwrap(),
-            expected.map(|(name, value)| (name.into(), value.into()))
-        );
-    }
-
-    #[test]
-    fn accepted_values_match_the_shell() {
-        let pieces = ["", "a", "root", "~", ":", "/", "'", "\"", "\\", "$", "#", " ", "*", "\n"];
-        let mut lines = vec!["V=".to_owned()];
-        for _ in 0..4 {
-            lines =
-                lines.iter().flat_map(|start| pieces.map(|end| format!("{start}{end}"))).collect();
-        }
-        lines.retain(|line| parse(line.as_bytes()).is_ok());
-        assert!(lines.len() > 5000);
-        for lines in lines.chunks(1000) {
-            let script: String =
-                lines.iter().flat_map(|line| [line, "\nprintf '%s|' \"$V\"\n"]).collect();
-            let shell = std::process::Command::new("sh").args(["-c", &script]).output().unwrap();
-            let mut theirs = str::from_utf8(&shell.stdout).unwrap().split('|');
-            for line in lines {
-                assert_eq!(parse(line.as_bytes()).unwrap()[0].1.to_str(), theirs.next(), "{line}");
-            }
-        }
-    }
-
-    #[test]
-    fn shell_expansions_are_rejected_with_the_line_number() {
-        for line in [
-            "hunter2",
-            "B = x",
-            "1B=x",
-            "B=a b",
-            "B=$x",
-            "B=\"`x`\"",
-            "B=a\\b",
-            "B='x",
-            "B='\0'",
-            "# x\rB=1",
-            "B=1\rC=2",
-            "B=~",
-            "B=a:~/x",
-            "B=~root",
-        ] {
-            let error = parse(format!("A='1\n2'\n{line}\n").as_bytes()).unwrap_err();
-            assert_eq!(error.line, 3, "{line}");
-        }
-    }
+fn count(wanted: u8, text: &[u8]) -> usize {
+    text.iter().filter(|byte| **byte == wanted).count()
 }

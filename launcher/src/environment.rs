@@ -1,15 +1,16 @@
 //! Which variables a program gets from which files.
 
-use std::ffi::OsStr;
+use std::ffi::OsString;
 use std::fmt;
 use std::io::{Write, stderr};
-use std::os::unix::ffi::OsStrExt;
+use std::os::unix::ffi::OsStringExt;
 use std::path::Path;
 use std::process::Command;
 
+use crate::env_file::{self, EnvDialect};
 use crate::files::TaskFiles;
 use crate::variable::check_value;
-use crate::{PROGRAM, Variable, env_file};
+use crate::{PROGRAM, Variable};
 
 /// The sources of a program's variables. It holds no values.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
@@ -65,13 +66,14 @@ impl Environment {
         for file in &self.files {
             let to_error = |reason: String| LaunchError(format!("--env-file {file}: {reason}"));
             let content = files.read(file).map_err(to_error)?;
-            let variables =
-                env_file::parse(&content).map_err(|error| to_error(error.to_string()))?;
-            for (name, value) in variables {
-                if !self.is_kept(&name) {
+            let variables = env_file::parse(&content, EnvDialect::Run)
+                .map_err(|error| to_error(error.to_string()))?;
+            for variable in variables {
+                let name = variable.name;
+                let value = OsString::from_vec(variable.value());
+                if !self.is_kept(name) {
                     command.env(name, value);
-                } else if std::env::var_os(&name).is_some_and(|inherited| inherited != value) {
-                    let name = name.display();
+                } else if std::env::var_os(name).is_some_and(|inherited| inherited != value) {
                     let _ = writeln!(
                         stderr(),
                         "{PROGRAM}: warning: the container's own {name} overrides the value in \
@@ -82,7 +84,7 @@ impl Environment {
         }
 
         for Variable { name, file } in &self.variables {
-            if self.is_kept(name.as_ref()) {
+            if self.is_kept(name) {
                 continue;
             }
             let to_error = |reason: String| LaunchError(format!("variable {name}: {reason}"));
@@ -91,12 +93,12 @@ impl Environment {
                 value.pop();
             }
             check_value(name.as_bytes(), &value).map_err(|reason| to_error(reason.to_owned()))?;
-            command.env(name, OsStr::from_bytes(&value));
+            command.env(name, OsString::from_vec(value));
         }
         Ok(())
     }
 
-    fn is_kept(&self, name: &OsStr) -> bool {
-        self.kept.iter().any(|kept| kept.as_str() == name)
+    fn is_kept(&self, name: &str) -> bool {
+        self.kept.iter().any(|kept| kept == name)
     }
 }

@@ -3,7 +3,7 @@
 //! Invariant: either all variables are set, or the application does not start. No error contains a
 //! value.
 
-mod env_file;
+pub mod env_file;
 mod environment;
 mod files;
 mod health_check;

@@ -3,7 +3,6 @@
 //! A store has *items*, an item has *fields*, and each field becomes one secret.
 
 pub mod batch;
-pub mod env_file;
 pub mod fetch;
 pub mod run;
 pub mod sync;

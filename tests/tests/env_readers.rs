@@ -5,7 +5,7 @@ use std::fs;
 use std::path::Path;
 use std::process::Command;
 
-use keyhole_rotator::stores::env_file::{EnvDialect, parse};
+use keyhole_launcher::env_file::{EnvDialect, parse};
 use keyhole_tests::{Machine, TestEnv, run};
 use serde_json::Value;
 
@@ -36,10 +36,20 @@ fn read_with(reader: &str, directory: &Path, text: &str) -> Value {
     serde_json::from_str(&output.stdout).unwrap_or_else(|_| panic!("{reader}: {output:?}"))
 }
 
+/// Sets a variable to which the generated lines can refer.
+const FIRST_LINE: &str = "EARLIER=' $x\\n#\"'\n";
+
+/// The value of a line, and whether an import warns about it. `None` if the line is refused.
+fn value_of(line: &str, dialect: EnvDialect) -> Option<(String, bool)> {
+    let file = [FIRST_LINE, line].concat();
+    let variables = parse(file.as_bytes(), dialect).ok()?;
+    let [_, variable] = &variables[..] else { return None };
+    Some((String::from_utf8(variable.value()).unwrap(), variable.caveat.is_some()))
+}
+
 #[test]
 #[ignore = "needs root"]
-fn import_matches_compose_and_python_dotenv_or_reports_a_problem() {
-    const FIRST_LINE: &str = "EARLIER=' $x\\n#\"'\n";
+fn import_and_run_match_compose_and_python_dotenv_or_report_a_problem() {
     let test_env = TestEnv::new();
     let pieces = [
         "n",
@@ -59,39 +69,54 @@ fn import_matches_compose_and_python_dotenv_or_reports_a_problem() {
         "\n",
         "\u{a0}",
     ];
-    let mut accepted = Vec::new();
+    let mut lines = Vec::new();
     for value in sequences(&pieces) {
         for quote in ["", "'", "\""] {
-            let line = format!("V{}={quote}{value}{quote}\n", accepted.len());
-            let mut values = Vec::new();
-            for dialect in [EnvDialect::Common, EnvDialect::Literal] {
-                if let Ok([_, variable]) =
-                    parse([FIRST_LINE, &line].concat().as_bytes(), dialect).as_deref()
-                    && variable.caveat.is_none()
-                {
-                    values.push(String::from_utf8(variable.value.as_slice().to_vec()).unwrap());
-                }
-            }
-            if let Some(value) = values.first() {
-                assert_eq!(Some(value), values.last(), "{line}");
-                accepted.push((line, value.clone()));
+            let line = format!("V{}={quote}{value}{quote}\n", lines.len());
+            // The other parsers would lose the following lines.
+            let is_open = line.contains(r"\'")
+                || line.contains(r#"\\""#)
+                || (line.contains('\u{a0}') && quote.is_empty());
+            if value_of(&line, EnvDialect::Import).is_some() && !is_open {
+                lines.push(line);
             }
         }
     }
-    assert!(accepted.len() > 4000, "{}", accepted.len());
-    let text =
-        FIRST_LINE.to_owned() + &accepted.iter().map(|(line, _)| line.as_str()).collect::<String>();
-    let mut differences = Vec::new();
-    for reader in [PYTHON, COMPOSE] {
-        let read = read_with(reader, test_env.dir(), &text);
-        for (number, (line, value)) in accepted.iter().enumerate() {
-            let theirs = &read[format!("V{number}")];
-            if theirs != value {
-                differences.push(format!("{reader:.16}: {line:?} gives {theirs}, not {value:?}"));
-            }
+    assert!(lines.len() > 7000, "{}", lines.len());
+
+    let text = FIRST_LINE.to_owned() + &lines.concat();
+    let python = read_with(PYTHON, test_env.dir(), &text);
+    let compose = read_with(COMPOSE, test_env.dir(), &text);
+    for (number, line) in lines.iter().enumerate() {
+        let theirs = [&python, &compose].map(|values| &values[format!("V{number}")]);
+        let (imported, has_warning) = value_of(line, EnvDialect::Import).unwrap();
+        // In `A= # note`, both take the comment for the value, which no author means.
+        if theirs[0] != theirs[1] || (imported.is_empty() && has_warning) {
+            assert!(has_warning, "{line:?} gives {theirs:?}");
+            continue;
+        }
+        assert_eq!(theirs[0], &imported, "{line:?}");
+        // Only single-quoted parts make a difference for `run`.
+        let is_quoted_once = line.starts_with(&format!("V{number}='")) && line.ends_with("'\n");
+        if line.matches('\'').count() == if is_quoted_once { 2 } else { 0 } {
+            let (run, _) = value_of(line, EnvDialect::Run).expect(line);
+            assert_eq!(run, imported, "{line:?}");
+        }
+        if let Some((literal, false)) = value_of(line, EnvDialect::Literal) {
+            assert_eq!(literal, imported, "{line:?}");
         }
     }
-    assert!(differences.is_empty(), "{}", differences.join("\n"));
+}
+
+#[test]
+#[ignore = "needs root"]
+fn run_delivers_ordinary_lines_as_written() {
+    let machine = Machine::start();
+    machine.secret("app.env", "DIR=~/.cache\nJSON={\"a\": \"b\"}\nURL=db://app:'p w'@host\n");
+    machine.service("web", &["app.env"]);
+    let read =
+        machine.node.ok("run --service web --env-file app.env -- printenv DIR JSON URL".split(' '));
+    assert_eq!(read, "~/.cache\n{\"a\": \"b\"}\ndb://app:p w@host\n");
 }
 
 #[test]

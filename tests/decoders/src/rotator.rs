@@ -2,12 +2,13 @@
 
 use std::collections::BTreeMap;
 
-use keyhole_rotator::stores::env_file::{EnvDialect, parse};
+use keyhole_launcher::env_file::{EnvDialect, parse};
 use keyhole_rotator::stores::walk::StoreWalk;
 
 pub(crate) fn env_file(bytes: &[u8]) {
+    let _any_result = parse(bytes, EnvDialect::Run);
     let literal = parse(bytes, EnvDialect::Literal);
-    if let Ok(common) = parse(bytes, EnvDialect::Common) {
+    if let Ok(common) = parse(bytes, EnvDialect::Import) {
         let literal = literal.expect("--literal takes more files");
         assert!(
             common

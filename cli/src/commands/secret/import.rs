@@ -10,11 +10,11 @@ use keyhole_client::options::global::GlobalOptions;
 use keyhole_client::options::labels::{self, Label};
 use keyhole_client::secrets::{AppliedSecret, SecretChange, apply, item_values, result_lines};
 use keyhole_domain::{SecretName, SectionName};
+use keyhole_launcher::env_file::{self, EnvDialect, EnvVariable, MAX_FILE_BYTES};
 use keyhole_proto::v1;
 use keyhole_rotator::config::StoreSection;
 use keyhole_rotator::source::SourcePaths;
 use keyhole_rotator::stores::batch::{Batches, SPLIT_WARNING};
-use keyhole_rotator::stores::env_file::{self, EnvDialect, MAX_FILE_BYTES};
 use keyhole_rotator::stores::fetch::{FetchedItem, FetchedPage, FieldValue};
 use keyhole_rotator::stores::walk::{NamedItem, StoreWalk, item_label};
 use keyhole_terminal::console::Console;
@@ -164,16 +164,17 @@ impl SecretImportArgs {
     ) -> Result<Vec<NamedItem>, Failure> {
         let file = path.display();
         let bytes = read_env_file(path)?;
-        let dialect = if self.literal { EnvDialect::Literal } else { EnvDialect::Common };
+        let dialect = if self.literal { EnvDialect::Literal } else { EnvDialect::Import };
         let variables = env_file::parse(&bytes, dialect)
             .map_err(|error| Failure::new(format!("{file}, {error}")))?;
 
         let mut values = Vec::new();
-        for env_file::EnvVariable { line, name, value, caveat } in variables {
+        for variable @ EnvVariable { line, name, caveat, .. } in &variables {
+            let value = FieldValue::new(variable.value());
             if let Some(caveat) = caveat {
                 walk.warnings.push(format!(
-                    "{file}, line {line}: {name} has {caveat}, so Compose or python-dotenv may \
-                     parse it differently from Keyhole"
+                    "{file}, line {line}: {name} has {caveat}, so some .env parsers read it \
+                     differently from Keyhole"
                 ));
             }
             if value.as_slice().starts_with(b"ENC[AES256_GCM,") {
@@ -185,7 +186,7 @@ impl SecretImportArgs {
                 walk.warnings
                     .push(format!("{file}, line {line}: {name} is empty and was skipped{kept}"));
             } else {
-                values.push((name, value));
+                values.push((name.to_string(), value));
             }
         }
 
