@@ -1,5 +1,7 @@
 //! `keyhole secret import`: a one-time copy from a `.env` file or an external store.
 
+mod sops_names;
+
 use std::collections::BTreeMap;
 use std::io::Read;
 use std::path::{Path, PathBuf};
@@ -75,7 +77,7 @@ impl SecretImportArgs {
         let sources = SourcePaths::default().interactive();
         let read = match &self.env_file {
             Some(file) => self.read_file(file, &section, &mut walk),
-            None => self.read_store(&sources, section, &mut walk).await,
+            None => self.read_store(&sources, &section, &mut walk).await,
         };
         let raw_errors = sources.take_stderr_lines();
         let mut items = match read {
@@ -93,6 +95,11 @@ impl SecretImportArgs {
             return Err(Failure::new(
                 "this manager is older than 0.3, and cannot import; upgrade the managers",
             ));
+        }
+        if self.from.as_deref() == Some("sops") {
+            let store = self.store(&section)?;
+            sops_names::add_old_names(&mut manager, &sources, &store, &mut items, &mut walk)
+                .await?;
         }
         items.retain(|item| !item.secrets.is_empty());
         let accepted = self.check_items(&mut manager, items, &request, &mut walk).await?;
@@ -203,13 +210,8 @@ impl SecretImportArgs {
         walk.process_page(section, page, &BTreeMap::new()).map_err(Failure::new)
     }
 
-    async fn read_store(
-        &self,
-        sources: &SourcePaths,
-        name: SectionName,
-        walk: &mut StoreWalk,
-    ) -> Result<Vec<NamedItem>, Failure> {
-        let mut section = StoreSection::new(name, self.from.clone().unwrap_or_default());
+    fn store(&self, name: &SectionName) -> Result<StoreSection, Failure> {
+        let mut section = StoreSection::new(name.clone(), self.from.clone().unwrap_or_default());
         for setting in &self.settings {
             let Some((key, value)) = setting.split_once('=') else {
                 return Err(Failure::usage(
@@ -218,6 +220,16 @@ impl SecretImportArgs {
             };
             section.settings.insert(key.to_owned(), value.into());
         }
+        Ok(section)
+    }
+
+    async fn read_store(
+        &self,
+        sources: &SourcePaths,
+        name: &SectionName,
+        walk: &mut StoreWalk,
+    ) -> Result<Vec<NamedItem>, Failure> {
+        let section = self.store(name)?;
         let mut items = Vec::new();
         while !walk.is_done {
             walk.wait_if_throttled().await.map_err(Failure::new)?;

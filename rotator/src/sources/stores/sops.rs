@@ -52,8 +52,8 @@ pub(super) async fn fetch(page: &mut PageBuilder<'_>) -> Result<(), Stop> {
         }
         if items.contains_key("data") {
             page.page.warnings.push(format!(
-                "{path} is a Kubernetes Secret, and this sync keeps the values of 'data' in Base64; to decode them, sync \
-                 it under another prefix"
+                "{path} is a Kubernetes Secret, and Keyhole keeps the values of 'data' in Base64 \
+                 under their existing names; to decode them, use another prefix"
             ));
         }
     }
