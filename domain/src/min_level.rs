@@ -89,3 +89,6 @@ pub const POD_OPERATORS: u32 = 3;
 /// Audit events are typed. Below this level, a manager may be downgraded to a release that would
 /// not recognise them.
 pub const TYPED_AUDIT_EVENTS: u32 = 3;
+
+/// The state records which services a node may still have in its offline cache.
+pub const NODE_CACHES: u32 = 4;

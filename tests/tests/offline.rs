@@ -95,6 +95,30 @@ fn a_revocation_empties_the_cache_of_a_connected_node() {
 
 #[test]
 #[ignore = "needs root"]
+fn an_offline_node_blocks_a_wait_only_if_it_had_the_service_in_its_cache() {
+    for (grace, is_blocking) in [("1h", true), ("0s", false), ("1s", false)] {
+        let mut machine = machine(&["--offline-grace", grace]);
+        drop(machine.task("web"));
+        let running = ["service", "ps", "web", "-f", "desired-state=running", "-q"];
+        machine.wait_until("the task to end", || machine.cluster.ok(running).is_empty());
+        let rotate = ["secret", "rotate", "--wait=read", "--wait-timeout=1s", "pw", "-"];
+        // No command shows the record while the node is connected, so each attempt pauses the node.
+        let worker = Pid::from_raw(machine.node.worker().unwrap()).unwrap();
+        machine.wait_until("the managers to know the node's cache", || {
+            kill_process(worker, Signal::STOP).unwrap();
+            let status = machine.cluster.ok(["secret", "status", "pw"]);
+            kill_process(worker, Signal::CONT).unwrap();
+            status.contains("web") == is_blocking
+        });
+
+        machine.node.stop(Signal::TERM);
+        let output = machine.cluster.keyhole_with(rotate, b"new");
+        assert_eq!(output.code, i32::from(is_blocking), "{grace}: {output:?}");
+    }
+}
+
+#[test]
+#[ignore = "needs root"]
 fn no_task_starts_offline_without_a_grace_period() {
     let mut machine = machine(&["--offline-grace", "0s"]);
     let _runs = machine.task("web");

@@ -20,11 +20,15 @@ type Finding = (HeldVersion, Reason);
 /// A process with the same version as its task's files is not listed separately.
 pub fn holders(state: &State, reports: &Reports, secret: &Secret) -> Vec<Holder> {
     let routes = routes(state, secret.id);
+    let histories = read_histories(state, reports, &routes);
     let mut holders = Vec::new();
     for route in &routes {
+        let carrier = ContainingSecret::new(state, route.carrier, secret);
+        if matches!(route.link, Link::Uncached) && !may_have_old_copy(route, carrier, &histories) {
+            continue;
+        }
         let task = if let Link::Task { id, .. } = route.link { Some(id) } else { None };
-        let findings =
-            route_findings(route, ContainingSecret::new(state, route.carrier, secret), reports);
+        let findings = route_findings(route, carrier, reports);
         holders.extend(findings.into_iter().map(|(version, reason)| Holder {
             service: route.service_name.to_string(),
             service_id: Some(route.service),
@@ -36,7 +40,7 @@ pub fn holders(state: &State, reports: &Reports, secret: &Secret) -> Vec<Holder>
         }));
     }
     holders.extend(unclaimed_task_holders(state, reports, secret, &routes));
-    holders.extend(pins_and_copies(state, reports, secret, &routes));
+    holders.extend(pins_and_copies(state, secret, &histories));
     holders
 }
 
@@ -110,13 +114,17 @@ fn route_findings(route: &Route, carrier: ContainingSecret<'_>, reports: &Report
         Link::Revoked { at, has_tasks } if report.is_none_or(|report| report.confirmed < at) => {
             Reason::Revocation { has_tasks }
         }
-        Link::Revoked { .. } | Link::Served { .. } | Link::MayHaveServed if answer.is_some() => {
+        Link::Revoked { .. } | Link::Served { .. } | Link::Uncached | Link::MayHaveServed
+            if answer.is_some() =>
+        {
             return Vec::new();
         }
         Link::Served { is_entitled: true } if report.is_none() => Reason::OfflineCache,
         // The node may have tasks that it has started while it was offline.
         Link::Served { is_entitled: true } | Link::Revoked { .. } => Reason::Unanswered,
-        Link::Served { is_entitled: false } | Link::MayHaveServed => Reason::ForgottenTask,
+        Link::Served { is_entitled: false } | Link::Uncached | Link::MayHaveServed => {
+            Reason::ForgottenTask
+        }
     };
     vec![(HeldVersion::Any, reason)]
 }
@@ -195,13 +203,7 @@ fn proves_access(reads: &TaskReads) -> bool {
 
 /// The holders that belong to a whole service. A copy arises when, for example, an installer writes
 /// a password into a configuration file and never reads the secret again.
-fn pins_and_copies(
-    state: &State,
-    reports: &Reports,
-    secret: &Secret,
-    routes: &[Route],
-) -> Vec<Holder> {
-    let histories = read_histories(state, reports, routes);
+fn pins_and_copies(state: &State, secret: &Secret, histories: &ReadHistories) -> Vec<Holder> {
     let mut holders = Vec::new();
     for (id, service, pattern) in grantees(state, secret.id) {
         let carrier = ContainingSecret::new(state, id, secret);
@@ -217,6 +219,17 @@ fn pins_and_copies(
         holders.extend(findings.into_iter().map(|finding| service_holder(service, id, finding)));
     }
     holders
+}
+
+/// Whether a silent node's record of reads could show that the service has a copy of an old version.
+fn may_have_old_copy(
+    route: &Route,
+    carrier: ContainingSecret<'_>,
+    histories: &ReadHistories,
+) -> bool {
+    let last_read = histories.get(&(route.carrier, route.service)).and_then(|history| history.last);
+    let version = last_read.and_then(|(_, version)| carrier.contents(version)?.exact());
+    route.reads != ReadPattern::EachUse && version != Some(carrier.secret.current)
 }
 
 fn copy_findings(
@@ -252,6 +265,9 @@ pub fn is_current_read(state: &State, reports: &Reports, secret: &Secret) -> boo
     })
 }
 
+/// By carrier and service.
+type ReadHistories = BTreeMap<(SecretId, ServiceId), ReadHistory>;
+
 /// What one service has read of one carrier, on all nodes together.
 #[derive(Default)]
 struct ReadHistory {
@@ -260,12 +276,8 @@ struct ReadHistory {
     lost_at: Option<Timestamp>,
 }
 
-fn read_histories(
-    state: &State,
-    reports: &Reports,
-    routes: &[Route],
-) -> BTreeMap<(SecretId, ServiceId), ReadHistory> {
-    let mut histories: BTreeMap<_, ReadHistory> = BTreeMap::new();
+fn read_histories(state: &State, reports: &Reports, routes: &[Route]) -> ReadHistories {
+    let mut histories = ReadHistories::new();
     let mut recorded = BTreeSet::new();
     for (node, carrier, answer) in answers(reports) {
         for read in &answer.service_reads {

@@ -25,8 +25,10 @@ pub(crate) enum Link {
     Task { id: TaskId, is_entitled: bool },
     /// The secret was revoked at this revision, and the node has not confirmed that.
     Revoked { at: Revision, has_tasks: bool },
-    /// The node has run the service.
+    /// The node has run the service, and may still have its files.
     Served { is_entitled: bool },
+    /// The node has run the service, and has since reported that it has none of its files.
+    Uncached,
     /// The node may have run the service before the state recorded that.
     MayHaveServed,
 }
@@ -85,7 +87,11 @@ pub(crate) fn routes(state: &State, secret: SecretId) -> Vec<Route> {
         }
         let served = served.get(&service.id);
         for node in served.into_iter().flatten() {
-            add(*node, Link::Served { is_entitled: state.may_serve(*node, service) });
+            if state.may_have_files(*node, service.id) {
+                add(*node, Link::Served { is_entitled: state.may_serve(*node, service) });
+            } else {
+                add(*node, Link::Uncached);
+            }
         }
         for node in state.past_nodes(service) {
             if served.is_none_or(|served| !served.contains(&node)) {

@@ -28,6 +28,7 @@ enum Step {
     Stop(u8),
     Disconnect(u8),
     Connect(u8),
+    ExpireCache(u8),
 }
 
 fn step() -> impl Strategy<Value = Step> {
@@ -44,7 +45,8 @@ fn step() -> impl Strategy<Value = Step> {
         2 => node.clone().prop_map(Step::Read),
         3 => node.clone().prop_map(Step::Stop),
         2 => node.clone().prop_map(Step::Disconnect),
-        2 => node.prop_map(Step::Connect),
+        2 => node.clone().prop_map(Step::Connect),
+        2 => node.prop_map(Step::ExpireCache),
     ]
 }
 
@@ -121,7 +123,7 @@ impl World {
         let mut world =
             Self { state: State::default(), machines: BTreeMap::new(), services, next_id: 0 };
         world.run(Command::Init(Box::new(fixture::init_cluster())));
-        world.run(Command::RaiseLevel { level: 3, members: [1].into() });
+        world.run(Command::RaiseLevel { level: 4, members: [1].into() });
         let name = "pw".parse().unwrap();
         world.run(Command::CreateSecret {
             id: secret(),
@@ -248,7 +250,14 @@ impl World {
         for revocation in revocations.iter().filter(|revocation| revocation.unconfirmed.is_some()) {
             machine.cache.remove(&revocation.service);
         }
-        self.run(Command::ConfirmRevocations { node, revision: assignment.revision });
+        let running = machine.tasks.values().map(|task| &task.service);
+        let listed = running.chain(machine.cache.keys());
+        let names: BTreeSet<&str> =
+            listed.filter_map(|id| Some(self.state.services().get(id)?.name.as_str())).collect();
+        let revision = assignment.revision;
+        let services = self.state.dropped_from_cache(node, revision, |name| names.contains(name));
+        self.run(Command::ConfirmRevocations { node, revision });
+        self.run(Command::ForgetCache { node, revision, services });
     }
 
     fn step(&mut self, step: &Step) {
@@ -293,6 +302,9 @@ impl World {
                 self.machines.get_mut(&node(number)).unwrap().is_offline = true
             }
             Step::Connect(number) => self.connect(node(number)),
+            Step::ExpireCache(number) => {
+                self.machines.get_mut(&node(number)).unwrap().cache.clear()
+            }
         }
     }
 
@@ -398,6 +410,38 @@ fn copies(
     let found =
         holders(&world.state, &[(node(0), report)].into(), &world.state.secrets()[&secret()]);
     found.into_iter().map(|holder| (holder.version, holder.reason)).collect()
+}
+
+#[test]
+fn an_offline_node_without_a_cache_can_only_hide_a_copy() {
+    let mut world = World::new();
+    let reasons = |world: &World| -> Vec<Reason> {
+        world.holders(world.state.revision()).into_iter().map(|holder| holder.reason).collect()
+    };
+    let run_job = |world: &mut World, is_expired| {
+        for step in [Step::Connect(0), Step::Start { service: 0, node: 0 }, Step::Stop(0)] {
+            world.step(&step);
+            world.deliver(node(0));
+        }
+        if is_expired {
+            world.step(&Step::ExpireCache(0));
+            world.deliver(node(0));
+        }
+        world.step(&Step::Disconnect(0));
+        world.step(&Step::Rotate);
+    };
+    let before_the_claim = world.state.revision();
+    run_job(&mut world, false);
+    let services = vec![world.services[0]];
+    world.run(Command::ForgetCache { node: node(0), revision: before_the_claim, services });
+    assert_eq!(reasons(&world), [Reason::OfflineCache], "a late report clears nothing");
+
+    run_job(&mut world, true);
+    assert_eq!(reasons(&world), [Reason::ForgottenTask]);
+    world.update(0, |spec| spec.grants[0].reads = ReadPattern::EachUse);
+    assert_eq!(reasons(&world), []);
+    world.step(&Step::Revoke(0));
+    assert!(world.state.revocations().is_empty());
 }
 
 #[test]

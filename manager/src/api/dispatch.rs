@@ -8,6 +8,7 @@ mod chunk;
 mod reads;
 mod stream;
 
+use std::collections::BTreeSet;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -120,6 +121,16 @@ impl v1::dispatch_server::Dispatch for DispatchApi {
         });
         if confirms {
             self.0.propose(&by, Command::ConfirmRevocations { node, revision }).await?;
+        }
+
+        if let Some(cached) = request.cached {
+            let names = BTreeSet::from_iter(cached.names);
+            let services = self.0.view(&by, |state| {
+                state.dropped_from_cache(node, revision, |name| names.contains(name))
+            });
+            if !services.is_empty() {
+                self.0.propose(&by, Command::ForgetCache { node, revision, services }).await?;
+            }
         }
 
         let has_reads = reads::write(&self.0, &by, request.reads, request.lost_reads).await?;

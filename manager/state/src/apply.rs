@@ -230,6 +230,9 @@ impl State {
             Command::ConfirmRevocations { node, revision } => {
                 self.confirm_revocations(*node, *revision)
             }
+            Command::ForgetCache { node, revision, services } => {
+                self.forget_cache(*node, *revision, services)
+            }
         }
     }
 

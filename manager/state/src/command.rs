@@ -284,6 +284,8 @@ pub enum Command {
     NoteNodeCertificate { node: NodeId, not_before: u64 },
     /// A node serves this revision, so it has applied all revocations up to it.
     ConfirmRevocations { node: NodeId, revision: Revision },
+    /// At this revision, a node had no files of these services, not even in its offline cache.
+    ForgetCache { node: NodeId, revision: Revision, services: Vec<ServiceId> },
     /// The leader records the progress of rollouts.
     UpdateRollouts { updates: Vec<crate::RolloutUpdate> },
     /// Updates secrets from their external store.

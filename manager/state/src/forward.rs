@@ -48,6 +48,7 @@ impl State {
                 | Command::SyncTasks { node, .. }
                 | Command::NoteLevel { node, .. }
                 | Command::ConfirmRevocations { node, .. }
+                | Command::ForgetCache { node, .. }
                 | Command::NoteNodeCertificate { node, .. }
                     if node == id && self.nodes.contains_key(id) =>
                 {

@@ -70,6 +70,7 @@ fn required_level(command: &Command) -> Option<(u32, String)> {
         Command::JoinNode { machine, .. } if !machine.is_empty() => (2, "a node in Kubernetes"),
         Command::RemoveNode { is_forced: true, .. } => (3, "the record of a forced removal"),
         Command::ConfirmRevocations { .. } => (3, "the confirmation of a revocation"),
+        Command::ForgetCache { .. } => (4, "the record of a node's cache"),
         Command::RollbackSecrets { .. } => (3, "a rollback of several secrets"),
         Command::UpdateRollouts { .. } => (3, "a rollout"),
         Command::NoteLevel { .. } => (1, "the level of a node"),
@@ -186,6 +187,9 @@ impl State {
             CommandEffects { nodes, ..CommandEffects::rows([RowKey::Level], Outcome::Done) };
         if self.level < min_level::REVOCATIONS && level >= min_level::REVOCATIONS {
             self.begin_tracking_revocations(&mut effects);
+        }
+        if self.level < min_level::NODE_CACHES && level >= min_level::NODE_CACHES {
+            self.begin_tracking_caches(&mut effects);
         }
         self.level = level;
         Ok(effects)

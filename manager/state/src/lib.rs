@@ -25,6 +25,7 @@ mod level;
 mod member;
 mod mismatch;
 mod node;
+mod node_cache;
 mod operator;
 mod origin;
 mod permit;

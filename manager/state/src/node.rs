@@ -3,9 +3,9 @@
 //! Only operators can change a node's labels. Constraints choose nodes by label, so a node that
 //! could change its own labels could give itself access to secrets.
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 
-use keyhole_domain::{Labels, NodeFacts, NodeId, SecretId, ServiceId, TaskId, Timestamp};
+use keyhole_domain::{Labels, NodeFacts, NodeId, Revision, SecretId, ServiceId, TaskId, Timestamp};
 
 use crate::{
     NodeChange, Outcome, Rejection, Revocation, RowKey, State,
@@ -48,9 +48,11 @@ pub struct Node {
     /// The `not_before` of the certificate on the node's last stream, in Unix seconds. 0 for its
     /// first certificate, and before cluster level 2.
     pub certified_since: u64,
-    /// The services that the node has run, and whose files it may have cached. Empty before cluster
-    /// level 3.
+    /// The services that the node has run. Empty before cluster level 3.
     pub served: BTreeSet<ServiceId>,
+    /// Those of `served` whose files the node may still have, each with its last claim there. Empty
+    /// before cluster level 4.
+    pub cached: BTreeMap<ServiceId, Revision>,
     /// What the node or its processes may still have without a grant. Empty before cluster level 3.
     pub revocations: Vec<Revocation>,
 }
@@ -124,6 +126,7 @@ impl State {
             machine: machine.to_owned(),
             certified_since: 0,
             served: BTreeSet::new(),
+            cached: BTreeMap::new(),
             revocations: Vec::new(),
         };
 

@@ -145,6 +145,7 @@ pub(crate) fn action_for(command: &Command) -> Option<ActionKind> {
         | Command::SyncTasks { .. }
         | Command::NoteLevel { .. }
         | Command::UpdateRollouts { .. }
+        | Command::ForgetCache { .. }
         | Command::ConfirmRevocations { .. }
         | Command::NoteNodeCertificate { .. }
         | Command::JoinNode { .. }

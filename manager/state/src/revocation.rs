@@ -194,13 +194,8 @@ impl State {
             self.record_revocations(service, entitlement, effects);
         }
         match command {
-            Command::ClaimTask { id, service, node, .. } => {
-                if self.is_task_running(id)
-                    && let Some(claimant) = self.nodes.get_mut(node)
-                    && claimant.served.insert(*service)
-                {
-                    effects.rows.insert(RowKey::Node(*node));
-                }
+            Command::ClaimTask { id, service, node, .. } if self.is_task_running(id) => {
+                self.record_claim(*node, *service, effects);
             }
             Command::EndTask { id, node, .. } => {
                 let mut revocations = self.stored_revocations(*node).to_vec();
@@ -297,7 +292,9 @@ impl State {
     }
 
     fn entitlement(&self, service: &Service, nodes: BTreeSet<NodeId>) -> Entitlement {
-        let allowed = nodes.into_iter().filter(|node| self.may_serve(*node, service));
+        let allowed = nodes.into_iter().filter(|node| {
+            self.may_serve(*node, service) && self.may_have_files(*node, service.id)
+        });
         let nodes = allowed.map(|node| (node, self.running_tasks(node, service.id))).collect();
         Entitlement {
             name: service.name.clone(),
@@ -337,6 +334,7 @@ impl State {
 
         if service.is_none() {
             for node in self.nodes.values_mut() {
+                node.cached.remove(&id);
                 if node.served.remove(&id) {
                     effects.rows.insert(RowKey::Node(node.id));
                 }

@@ -97,6 +97,7 @@ fn node(n: usize) -> Row {
         machine: String::new(),
         certified_since: 0,
         served: Default::default(),
+        cached: Default::default(),
         revocations: Vec::new(),
     })
 }

@@ -103,6 +103,27 @@ struct PublishedState {
     assignment: Arc<Assignment>,
     /// The live tasks.
     tasks: Arc<LiveTasks>,
+    /// The services with files that are not in `assignment`.
+    offline_services: BTreeSet<ServiceName>,
+}
+
+/// What the node tells a manager about the files that it has.
+#[derive(Debug, Clone)]
+pub struct FilesReport {
+    assignment: Arc<Assignment>,
+    offline_services: BTreeSet<ServiceName>,
+}
+
+impl FilesReport {
+    pub fn revision(&self) -> Revision {
+        self.assignment.revision
+    }
+
+    /// The services that the node could start without a manager.
+    pub fn services(&self) -> BTreeSet<&ServiceName> {
+        let assigned = self.assignment.tasks.iter().map(|task| &task.service);
+        assigned.chain(&self.offline_services).collect()
+    }
 }
 
 /// A handle to the view updater, for the other components of the worker. Clones share one updater.
@@ -119,7 +140,7 @@ impl UpdaterHandle {
         &self.published_view
     }
 
-    /// Sends a change to the updater. [`UpdaterHandle::next_revision`] waits until it is published.
+    /// Sends a change to the updater. [`UpdaterHandle::next_report`] waits until it is published.
     pub fn assign(&self, change: AssignmentChange) -> Result<(), UpdaterGone> {
         self.events.send(Event::Assigned(change)).map_err(|_| UpdaterGone)
     }
@@ -205,14 +226,21 @@ impl UpdaterHandle {
         self.published.borrow().assignment.clone()
     }
 
-    /// Waits until a revision other than `known` is published, and returns it.
-    pub async fn next_revision(&self, known: Option<Revision>) -> Result<Revision, UpdaterGone> {
+    /// Waits until the published revision or the offline cache differs from `known`.
+    pub async fn next_report(
+        &self,
+        known: Option<&FilesReport>,
+    ) -> Result<FilesReport, UpdaterGone> {
+        let is_new = |state: &PublishedState| {
+            known.is_none_or(|known| {
+                known.revision() != state.assignment.revision
+                    || known.offline_services != state.offline_services
+            })
+        };
         let mut published = self.published.clone();
-        let state = published
-            .wait_for(|state| Some(state.assignment.revision) != known)
-            .await
-            .map_err(|_| UpdaterGone)?;
-        Ok(state.assignment.revision)
+        let state = published.wait_for(is_new).await.map_err(|_| UpdaterGone)?;
+        let offline_services = state.offline_services.clone();
+        Ok(FilesReport { assignment: state.assignment.clone(), offline_services })
     }
 
     /// Waits until the task's files are shown, or until the task is refused with a reason.
@@ -652,7 +680,11 @@ impl ViewUpdater {
         self.log_refusals();
         let tasks =
             self.tasks.get_or_insert_with(|| Arc::new(self.registry.tasks().clone())).clone();
-        self.published.send_replace(PublishedState { assignment: self.assignment.clone(), tasks });
+        self.published.send_replace(PublishedState {
+            assignment: self.assignment.clone(),
+            tasks,
+            offline_services: self.offline.services(),
+        });
         self.notify_subscriber();
     }
 

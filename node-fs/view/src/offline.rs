@@ -152,6 +152,11 @@ impl OfflineTasks {
         before != (self.started.len(), self.exited.len())
     }
 
+    /// The services whose files the node has beyond the managers' assignment.
+    pub fn services(&self) -> BTreeSet<ServiceName> {
+        self.tasks().map(|(task, _)| task.service.clone()).collect()
+    }
+
     /// The values that the next task of a service may need.
     pub fn values(&self) -> BTreeSet<ValueKey> {
         let grants = self.exited.values().flat_map(|(task, _)| task.grants.iter());

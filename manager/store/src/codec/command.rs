@@ -61,6 +61,7 @@ oneof!(Command as envelope::Command,
         NoteLevel { node, level }
         NoteNodeCertificate { node, not_before }
         ConfirmRevocations { node, revision }
+        ForgetCache { node, revision, services }
         UpdateRollouts { updates }
         ForgetOrigin { id }
         BeginTrial { items, results, tasks, mismatches }

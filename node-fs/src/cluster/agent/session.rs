@@ -32,7 +32,7 @@ use super::task_calls::{CallOutcome, CallResult, TaskCall, claimed_in};
 use super::{Agent, AgentError, AgentStatus, addresses, failover};
 use crate::cluster::join::Membership;
 use crate::evidence::audit::DailyReads;
-use crate::serve::view_updater::{UpdaterGone, UpdaterHandle};
+use crate::serve::view_updater::{FilesReport, UpdaterGone, UpdaterHandle};
 
 /// The largest message that the node accepts. The managers split changes into chunks of about 1
 /// MiB, and a single value has at most 500 KiB.
@@ -86,11 +86,11 @@ struct Link {
 /// The result of a call that ran in the background while the node read the stream.
 enum FinishedCall {
     TaskCall(CallResult),
-    /// A report of the revision that the node shows, made on the stream with this number.
-    /// `revision` is `None` if the report failed.
+    /// A report of the node's files, made on the stream with this number. `report` is `None` if the
+    /// call failed.
     Reported {
         stream: u64,
-        revision: Option<Revision>,
+        report: Option<FilesReport>,
     },
     /// A report of the audit log's head. `None` if the report failed.
     Audited(Option<ChainHead>),
@@ -105,8 +105,8 @@ enum FinishedCall {
 struct BackgroundCalls {
     /// The number of the current stream, to recognise late results from an earlier one.
     stream: u64,
-    /// The last revision that was reported on the current stream.
-    reported: Option<Revision>,
+    /// The last report on the current stream.
+    reported: Option<FilesReport>,
     reporting_revision: bool,
     reporting_audit: bool,
     reporting_reads: bool,
@@ -184,11 +184,11 @@ impl Agent {
                 request = self.requests.recv() => self.task_calls.enqueue(request.ok_or(UpdaterGone)?),
 
                 // Start the reports that are due.
-                revision = updater.next_revision(calls.reported),
+                report = updater.next_report(calls.reported.as_ref()),
                     if *served && !calls.reporting_revision =>
                 {
                     calls.reporting_revision = true;
-                    work.spawn(report_revision(link.client.clone(), calls.stream, revision?));
+                    work.spawn(report_files(link.client.clone(), calls.stream, report?));
                 }
                 Ok(head) = unconfirmed_head(&mut self.audit_head, confirmed),
                     if *served && !calls.reporting_audit =>
@@ -240,10 +240,10 @@ impl Agent {
                 self.on_call_result(result);
                 *served |= self.publish_held()?;
             }
-            FinishedCall::Reported { stream, revision } => {
+            FinishedCall::Reported { stream, report } => {
                 if stream == calls.stream {
                     calls.reporting_revision = false;
-                    calls.reported = revision.or(calls.reported);
+                    calls.reported = report.or(calls.reported.take());
                 }
             }
             FinishedCall::Audited(confirmed) => {
@@ -576,20 +576,25 @@ fn status_error(addr: &str, status: &Status) -> AgentError {
     }
 }
 
-async fn report_revision(mut client: Client, stream: u64, revision: Revision) -> FinishedCall {
-    let request =
-        v1::ReportRequest { revision: Some(records::revision_ref(revision)), ..Default::default() };
+async fn report_files(mut client: Client, stream: u64, report: FilesReport) -> FinishedCall {
+    let revision = report.revision();
+    let names = report.services().into_iter().map(ToString::to_string).collect();
+    let request = v1::ReportRequest {
+        revision: Some(records::revision_ref(revision)),
+        cached: Some(v1::CachedServices { names }),
+        ..Default::default()
+    };
     match timeout(CALL_TIMEOUT, client.report(request)).await {
-        Ok(Ok(_)) => FinishedCall::Reported { stream, revision: Some(revision) },
+        Ok(Ok(_)) => FinishedCall::Reported { stream, report: Some(report) },
         Ok(Err(status)) => {
             tracing::debug!(
                 %revision, message = status.message(),
                 "the manager did not accept a status report"
             );
             tokio::time::sleep(RETRY_DELAY).await;
-            FinishedCall::Reported { stream, revision: None }
+            FinishedCall::Reported { stream, report: None }
         }
-        Err(_elapsed) => FinishedCall::Reported { stream, revision: None },
+        Err(_elapsed) => FinishedCall::Reported { stream, report: None },
     }
 }
 

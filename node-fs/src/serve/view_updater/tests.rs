@@ -331,7 +331,11 @@ async fn waiting_for_a_task_ends_with_its_files_or_with_the_reason() {
     handle.assign(change(&handle, at(1, 3), 1, b"one")).unwrap();
     assert_eq!(waiter.await.unwrap(), Ok(Ok(())));
     // A task has its files a moment before the revision counts as shown.
-    assert_eq!(handle.next_revision(Some(Revision::default())).await, Ok(at(1, 3)));
+    let mut report = handle.next_report(None).await.unwrap();
+    if report.revision() == Revision::default() {
+        report = handle.next_report(Some(&report)).await.unwrap();
+    }
+    assert_eq!(report.revision(), at(1, 3));
     let mut refused = assigned(1, 1, 3);
     refused.grants = [].into();
     refused.rejected = Some("not here".to_owned());
@@ -343,7 +347,7 @@ async fn waiting_for_a_task_ends_with_its_files_or_with_the_reason() {
             values: Vec::new(),
         })
         .unwrap();
-    assert_eq!(handle.next_revision(Some(at(1, 3))).await, Ok(at(1, 4)));
+    assert_eq!(handle.next_report(Some(&report)).await.unwrap().revision(), at(1, 4));
     let refusal = handle.wait_for_files(id).await.unwrap().unwrap_err();
     assert!(refusal.to_string().contains("not here"));
 }

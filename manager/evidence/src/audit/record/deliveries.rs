@@ -90,6 +90,7 @@ impl<'a> Footprint<'a> {
             | Command::JoinNode { .. }
             | Command::NoteNodeCertificate { .. }
             | Command::UpdateRollouts { .. }
+            | Command::ForgetCache { .. }
             | Command::ConfirmRevocations { .. }
             | Command::CreateOperator(_)
             | Command::RenewOperator { .. }

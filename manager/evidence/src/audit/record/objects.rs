@@ -79,6 +79,7 @@ pub(super) fn action(command: &Command) -> Option<&'static str> {
         Command::NoteAuditHead { .. }
         | Command::NoteCertificate { .. }
         | Command::UpdateRollouts { .. }
+        | Command::ForgetCache { .. }
         | Command::ConfirmRevocations { .. } => return None,
     })
 }
@@ -223,6 +224,7 @@ pub(super) fn objects(state: &State, command: &Command) -> Vec<Object> {
         | Command::ForgetFormerCas
         | Command::NoteAuditHead { .. }
         | Command::UpdateRollouts { .. }
+        | Command::ForgetCache { .. }
         | Command::ConfirmRevocations { .. }
         | Command::NoteCertificate { .. } => Vec::new(),
     }

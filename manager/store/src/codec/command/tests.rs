@@ -365,6 +365,8 @@ fn history() -> Vec<Command> {
     commands.extend(revocation());
     commands.push(Command::RemoveNode { id: node, is_forced: true });
     commands.extend(rollout::commands(commands.len() as u64));
+    commands.push(Command::RaiseLevel { level: 4, members: [3].into() });
+    commands.extend(node_cache());
     commands
 }
 
@@ -505,6 +507,30 @@ fn revocation() -> Vec<Command> {
         },
         Command::RemoveService { id: service },
         Command::ConfirmRevocations { node, revision: Revision { incarnation: 3, index: 1_000 } },
+    ]
+}
+
+fn node_cache() -> Vec<Command> {
+    let node = NodeId::from_entropy([60; 16]);
+    let service = ServiceId::from_entropy([61; 16]);
+    let task = TaskId::from_entropy([62; 16]);
+    let constraints = vec!["node.hostname==cache".parse().unwrap()];
+    let spec = ServiceRequest { constraints, ..Default::default() };
+    let revision = Revision { incarnation: 3, index: 1_000 };
+    vec![
+        Command::JoinNode { id: node, hostname: "cache".into(), machine: String::new() },
+        Command::CreateService { id: service, name: "cached".parse().unwrap(), spec },
+        Command::ClaimTask {
+            id: task,
+            service,
+            node,
+            cgroup: "/z".into(),
+            pod: None,
+            is_running: false,
+            succeeds: None,
+        },
+        Command::EndTask { id: task, node, reason: "done".into() },
+        Command::ForgetCache { node, revision, services: vec![service] },
     ]
 }
 
