@@ -5,6 +5,10 @@
 /// [`crate::min_level`] lists the features of each level.
 pub const NEWEST_LEVEL: u32 = 4;
 
+/// The level of the previous release. Older managers are refused, and a cluster below this level
+/// raises itself to it (ADR 32).
+pub const PREVIOUS_LEVEL: u32 = 3;
+
 /// The first release that supports each level, starting at level 1.
 const RELEASES: [&str; NEWEST_LEVEL as usize] = ["0.2", "0.3", "0.4", "0.5"];
 

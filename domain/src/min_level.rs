@@ -29,10 +29,8 @@ pub const EMPTY_VALUES: u32 = 2;
 pub const TEMPLATES: u32 = 2;
 /// A grant may have `field` and `reads`.
 pub const FIELD_GRANTS: u32 = 2;
-/// A constraint may use `in`.
-pub const HOSTNAME_LISTS: u32 = 2;
-/// Running tasks can retain their grants.
-pub const RETAINED_GRANTS: u32 = 2;
+/// A Compose project or stack can have empty values, fields, retained grants and lists of machines.
+pub const DOCKER_PROJECTS: u32 = 2;
 /// Nodes report their reads.
 pub const REPORTED_READS: u32 = 2;
 /// A claim can say that its task is already running.
@@ -41,8 +39,6 @@ pub const RUNNING_CLAIMS: u32 = 2;
 pub const NODE_CERTIFICATES: u32 = 2;
 /// The state records that a manager token without expiry was shown.
 pub const LASTING_TOKENS: u32 = 2;
-/// A revoked credential keeps its warnings.
-pub const CREDENTIAL_WARNINGS: u32 = 2;
 /// Secrets can be synced from external stores.
 pub const EXTERNAL_STORES: u32 = 2;
 /// A command may carry the login uid of a local operator.
@@ -64,10 +60,10 @@ pub const REVOCATIONS: u32 = 3;
 pub const UNNAMED_ITEMS: u32 = 3;
 /// The state records certificates that do not match their keys.
 pub const MISMATCHES: u32 = 3;
+/// One command can sync several items of an external store, each with its address.
+pub const BATCHED_SYNCS: u32 = 3;
 /// One command can roll back several secrets.
 pub const BATCH_ROLLBACKS: u32 = 3;
-/// Refused starts of tasks are listed as problems.
-pub const REFUSED_STARTS: u32 = 3;
 /// The leader paces restarts and watches the health of services.
 pub const ROLLOUTS: u32 = 3;
 /// A credential records the rotator run that created it.
@@ -76,14 +72,8 @@ pub const CREDENTIAL_RUNS: u32 = 3;
 pub const COMPOSE_DATABASES: u32 = 3;
 /// The removal of a node records `--force`.
 pub const FORCED_REMOVAL: u32 = 3;
-/// Items have addresses, and a single item can be synced.
-pub const ITEM_ADDRESSES: u32 = 3;
 /// Templates may use `base64decode`, `properties` and `env`.
 pub const EXTENDED_FUNCTIONS: u32 = 3;
-/// Calls between managers may exceed 16 MiB.
-pub const LARGE_MESSAGES: u32 = 3;
-/// One command can sync several items of an external store.
-pub const BATCHED_STORE_WRITES: u32 = 3;
 /// A service account can be an operator.
 pub const POD_OPERATORS: u32 = 3;
 /// Audit events are typed. Below this level, a manager may be downgraded to a release that would

@@ -48,6 +48,7 @@ use crate::background::audit_head::{commit_audit_head, commit_audit_heads};
 use crate::background::certificate::maintain_certificate;
 use crate::background::kubernetes::reconcile_kubernetes;
 use crate::background::kubernetes_problems::survey_kubernetes;
+use crate::background::level::raise_old_level;
 use crate::background::next_start::{StartCheck, watch_next_start};
 use crate::background::quorum::watch_quorum;
 use crate::background::reachability::log_reachability;
@@ -282,6 +283,7 @@ fn spawn_background_tasks(
     tasks.spawn(maintain_certificate(manager.clone(), by()));
     tasks.spawn(maintain_trusted_roots(manager.clone(), by()));
     tasks.spawn(maintain_root_ca(manager.clone(), by()));
+    tasks.spawn(raise_old_level(manager.clone(), by()));
     tasks.spawn(maintain_audit_log(manager.audit.clone()));
     tasks.spawn(watch_quorum(manager.clone(), by()));
     tasks.spawn(compare_state_digests(manager.clone(), by()));

@@ -25,8 +25,6 @@ use crate::authz::{Action, Authorized};
 use crate::manager::Manager;
 use crate::peer_reports::ClusterSessions;
 
-const OLDER_RELEASE: &str = "runs a release before 0.4, which does not support this query";
-
 pub(crate) async fn query_cluster<A: Action>(
     manager: &Manager,
     by: &Authorized<A>,
@@ -42,7 +40,7 @@ pub(crate) async fn query_cluster<A: Action>(
         let request = request.clone();
         async move {
             let answer = manager.peers().query_audit(member, &peer, request).await;
-            (member, answer_or_gap(member, answer, query, scope))
+            (member, answer_or_gap(member, answer))
         }
     });
     let (own, others) = tokio::join!(query_local(manager, by, query, scope), join_all(others));
@@ -89,30 +87,14 @@ fn needs_all_managers(query: &v1::AuditQuestion) -> bool {
 }
 
 /// Replaces a peer's failed or unreliable answer with a gap.
-fn answer_or_gap(
-    member: u64,
-    answer: Result<v1::AuditAnswer, Status>,
-    query: &v1::AuditQuestion,
-    scope: &Scope,
-) -> v1::AuditAnswer {
+fn answer_or_gap(member: u64, answer: Result<v1::AuditAnswer, Status>) -> v1::AuditAnswer {
     let reason = match answer {
         Ok(answer) if answer.is_from_events => return answer,
-        // Release 0.3 applies a scope to rendered text, and misses some names.
-        Ok(_) if scope.is_limited() => OLDER_RELEASE,
-        Ok(mut answer) => {
-            // It also misses some ways in which an operator redirects secrets.
-            if query.kind() == AuditKind::Exposed && !query.actor.is_empty() {
-                answer
-                    .gaps
-                    .push(v1::AuditGap { only_changes: true, ..gap(Gap::ALWAYS, OLDER_RELEASE) });
-            }
-            return answer;
-        }
+        Ok(_) => "runs a release before 0.4",
         Err(status) => {
             tracing::debug!(member, why = status.message(), "cannot query a manager's audit log");
             match status.code() {
-                Code::Unimplemented => "runs a release before 0.3",
-                Code::InvalidArgument => OLDER_RELEASE,
+                Code::Unimplemented | Code::InvalidArgument => "is too old for this query",
                 _ => "is unreachable",
             }
         }
@@ -207,11 +189,9 @@ async fn silent_node_gaps<A: Action>(
                 continue;
             }
             let session = sessions.view(node.id);
-            // Managers before 0.4 do not report the level of a session, and cluster level 0 stores
-            // none.
             let reason = if !session.connected {
                 "is offline, and may have unreported reads"
-            } else if session.peer.level.max(node.level) < min_level::REPORTED_READS {
+            } else if session.peer.level < min_level::REPORTED_READS {
                 "runs a release before 0.3, which reports no reads"
             } else {
                 continue;

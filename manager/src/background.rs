@@ -1,9 +1,10 @@
-//! A manager's background tasks, one per file. Each runs for as long as the manager does.
+//! A manager's background tasks, one per file. Each runs until the manager stops, or its work is done.
 
 pub(crate) mod audit_head;
 pub(crate) mod certificate;
 pub(crate) mod kubernetes;
 pub(crate) mod kubernetes_problems;
+pub(crate) mod level;
 pub(crate) mod next_start;
 pub(crate) mod quorum;
 pub(crate) mod reachability;

@@ -233,7 +233,7 @@ fn serve(config_fd: RawFd, mounter: MounterCommand) -> Result<(), WorkerError> {
 
     // Assemble task control, metrics and the cleanup at shutdown.
     let pinger = (!session.resends()).then(|| mounter.clone());
-    let reloader = tracking.reloader(root.clone(), agent_handle.clone());
+    let reloader = tracking.reloader(root.clone());
     let tasks = TaskControl::new(root, cgroups, view.handle, agent_handle, mounter, containers);
     let worker_starts = view.worker_starts;
     let report = WorkerReport {
@@ -276,7 +276,7 @@ fn start_health_monitor(
     agent: AgentHandle,
 ) -> Result<(), WorkerError> {
     health_monitor
-        .start(Arc::new(move |task| agent.set_restarting(&task.service, Some(task.clone()))))
+        .start(Arc::new(move |task| agent.set_restarting(task.clone())))
         .map_err(system_error("start the thread for health reports"))
 }
 

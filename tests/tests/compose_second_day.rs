@@ -1,7 +1,7 @@
 //! Day-two use of `keyhole docker compose`: alongside an operator's changes, with real-world files,
 //! and below cluster level 2. `docker_oracle` covers what can be compared with plain Docker.
 
-use keyhole_tests::{Cluster, Daemon, in_task_directories, run, wait};
+use keyhole_tests::{Cluster, in_task_directories, run, wait};
 use rustix::process::Signal;
 
 use crate::compose::ComposeProject;
@@ -194,38 +194,14 @@ fn project_files_are_found_and_imported_unchanged() {
 
 #[test]
 #[ignore = "needs root"]
-fn below_level_2_a_project_works_and_reports_missing_features() {
+fn a_project_needs_level_2_and_can_have_an_empty_value() {
     in_task_directories(|| {
-        let shop = shop(crate::levels::upgraded(), "secrets: [pw, key]");
-        shop.machine.cluster.ok(["cluster", "update", "--level", "1"]);
+        let shop = shop(crate::levels::old_cluster("case-sensitive"), "secrets: [pw, key]");
         let output = shop.run("up -d", b"");
-        assert!(
-            output.code == 0
-                && output.stderr.contains("the project's machines needs cluster level 2"),
-            "{output:?}"
-        );
-        shop.machine.rotate("shop_pw", "rotated");
-        // In the foreground, the command is still running when the grant has to be revoked.
-        write_project(&shop, "secrets: [pw]");
-        let up = Daemon::start(shop.machine.node.test_env(), "up", shop.command("compose up"));
-        wait_for_output(&shop, "cd /run/secrets; echo *; cat pw", "pw\nrotated");
-        drop(up);
-        for number in 0..12 {
-            shop.machine.rotate("shop_pw", format!("rotated {number}"));
-        }
-        assert!(shop.run("up -d", b"").stderr.contains("cannot tell whether its file has changed"));
-        assert_eq!(shop.sh("cat /run/secrets/pw"), "rotated 11");
-        shop.write("pw", "");
-        assert!(shop.run("up -d", b"").stderr.contains("is empty, which needs cluster level 2"));
-        let refused = shop.machine.cluster.refused([
-            "secret",
-            "create",
-            "--allow-empty",
-            "none",
-            "/dev/null",
-        ]);
-        assert!(refused.contains("--level 2"), "{refused}");
-        shop.machine.cluster.ok(["cluster", "update", "--level", "2"]);
+        assert!(output.code == 125 && output.stderr.contains("--level 2"), "{output:?}");
+        shop.machine.cluster.ok(["cluster", "update", "--level", "3"]);
+        let output = shop.run("up -d", b"");
+        assert_eq!(output.code, 0, "{output:?}");
         shop.machine.cluster.ok(["secret", "rotate", "--allow-empty", "shop_pw", "/dev/null"]);
         wait_for_output(&shop, "busybox wc -c </run/secrets/pw", "0");
         assert!(

@@ -1,100 +1,104 @@
-//! The cluster level, from the upgrade of a cluster of version 0.1 to the first use of something new
+//! Clusters of old releases move to level 3 by themselves, and claim no health until then
 //! (docs/operate/upgrade.md).
+//!
+//! `golden/old-levels.tar.gz` has two data directories of 0.4.0, each with the secret `pw`:
+//!
+//! - `case-sensitive` is at level 0. It has the node `golden`, and the service `upper` with the
+//!   constraint `node.hostname!=GOLDEN`.
+//! - `absent-manager` is at level 2, and has a second manager that has no vote and does not run.
 
 use std::process::Command;
 use std::sync::Arc;
 
-use keyhole_tests::{Cluster, TestEnv, wait};
-use rustix::process::Signal;
+use keyhole_tests::{Cluster, Machine, TestEnv, wait};
 
-/// A manager with the data of version 0.1. It has the secret `pw` and the service `web`, which runs only
-/// on the node `golden`.
-pub(super) fn upgraded() -> Cluster {
+pub(super) fn old_cluster(name: &str) -> Cluster {
     let test_env = Arc::new(TestEnv::new());
-    let data = test_env.dir().join("m");
-    std::fs::create_dir(&data).unwrap();
-    let archive = concat!(env!("CARGO_MANIFEST_DIR"), "/golden/manager.tar.gz");
-    assert!(
-        Command::new("tar").args(["-xzf", archive, "-C"]).arg(&data).status().unwrap().success()
-    );
+    let archive = concat!(env!("CARGO_MANIFEST_DIR"), "/golden/old-levels.tar.gz");
+    let mut tar = Command::new("tar");
+    assert!(tar.args(["-xzf", archive, "-C"]).arg(test_env.dir()).status().unwrap().success());
+    std::fs::rename(test_env.dir().join(name), test_env.dir().join("m")).unwrap();
     Cluster::start_on(test_env)
+}
+
+fn level(cluster: &Cluster) -> String {
+    cluster.ok(["cluster", "status", "-f", "{{.Level}}"])
+}
+
+fn wait_for_level_3(cluster: &Cluster) {
+    wait::until("level 3", || match level(cluster) {
+        level if level == "3\n" => Ok(()),
+        level => Err(level),
+    });
+}
+
+pub(super) fn remove_absent_manager(cluster: &Cluster) {
+    let absent = cluster.ok(["manager", "ls", "-q", "-f", "role=learner"]);
+    cluster.ok(["manager", "rm", absent.trim()]);
+    wait_for_level_3(cluster);
+}
+
+fn problems(cluster: &Cluster) -> String {
+    cluster.ok(["status", "--format", "{{range .Problems}}{{.Text}}\n{{end}}"])
 }
 
 #[test]
 #[ignore = "needs root"]
-fn raising_the_level_enables_new_features_for_running_tasks() {
-    let cluster = upgraded();
-    let level = || cluster.ok(["cluster", "status", "-f", "{{.Level}}"]);
-    assert_eq!(level(), "0\n", "an operator can still go back");
+fn a_cluster_waits_if_the_case_of_a_host_name_matters() {
+    let cluster = old_cluster("case-sensitive");
     cluster.ok(["service", "create", "app", "--secret", "pw"]);
     let node = cluster.node();
     let task = node.task("app");
     assert_eq!(task.text(node.path("pw")), Ok("first".to_owned()));
+    let reason = "changes whether node golden gets service upper";
+    assert!(problems(&cluster).contains(reason), "{}", problems(&cluster));
     let hidden = ["service", "update", "app", "--secret-add", "source=pw,target=conf/.env"];
-    let refused = cluster.refused(hidden);
-    assert!(refused.contains("run 'keyhole cluster update --level 1'"), "{refused}");
-    let refused = cluster.refused(["cluster", "update", "--level", "5"]);
-    assert!(refused.contains("which supports levels up to 4"), "{refused}");
-    assert_eq!(level(), "0\n");
-    cluster.ok(["cluster", "update", "--level", "1"]);
-    assert_eq!(level(), "1\n");
-    cluster.ok(hidden);
+    assert!(cluster.refused(hidden).contains("needs cluster level 1"));
+    assert_eq!(level(&cluster), "0\n");
+
+    cluster.ok(["service", "update", "upper", "--constraint-rm", "node.hostname!=GOLDEN"]);
+    wait_for_level_3(&cluster);
+    assert!(!problems(&cluster).contains("suspended"));
+    wait::until("the node's level", || match cluster.keyhole(hidden) {
+        output if output.code == 0 => Ok(()),
+        output => Err(output.stderr),
+    });
     let read = || task.text(node.path("conf/.env")).map_err(|error| format!("{error:?}"));
     assert_eq!(wait::until("the new file", read), "first");
-    assert_eq!(task.text(node.path("pw")), Ok("first".to_owned()));
-    assert_eq!(node.task("app").text(node.path("conf/.env")), Ok("first".to_owned()));
+
+    let refused = cluster.refused(["cluster", "update", "--level", "5"]);
+    assert!(refused.contains("which supports levels up to 4"), "{refused}");
+    assert_eq!(level(&cluster), "3\n", "an operator can still go back to 0.4");
+    cluster.ok(["cluster", "update", "--level", "4"]);
+    assert_eq!(level(&cluster), "4\n");
 }
 
 #[test]
 #[ignore = "needs root"]
-fn raising_the_level_requires_every_manager() {
-    let cluster = upgraded();
-    let mut second = cluster.join();
-    let mut third = cluster.join();
-    wait::until("three votes", || {
-        let voters = cluster.ok(["manager", "ls", "-q", "-f", "role=voter"]);
-        if voters.lines().count() == 3 { Ok(()) } else { Err(voters) }
-    });
-    second.stop(Signal::TERM);
-    let raise = ["cluster", "update", "--level", "1"];
-    let refused = cluster.refused(raise);
-    let missing = format!("({}) is unreachable", second.address());
-    assert!(refused.contains(&missing) && refused.matches("unreachable").count() == 1, "{refused}");
-    let version = |manager: &Cluster| {
-        let list = cluster.ok(["manager", "ls", "--format", "{{.Address}}={{.Version}}"]);
-        let address = format!("{}=", manager.address());
-        list.lines().find_map(|line| line.strip_prefix(&address)).unwrap().to_owned()
-    };
-    assert_eq!([version(&third), version(&second)], [env!("CARGO_PKG_VERSION"), ""]);
-    second.resume();
-    wait::until("the second manager", || {
-        let output = cluster.keyhole(raise);
-        if output.code == 0 { Ok(()) } else { Err(output.stderr) }
-    });
-    third.restart(Signal::KILL);
-    assert_eq!(third.ok(["cluster", "status", "-f", "{{.Level}}"]), "1\n");
-}
-
-#[test]
-#[ignore = "needs root"]
-fn below_level_3_a_node_restarts_and_watches_its_tasks_by_itself() {
-    let cluster = upgraded();
-    cluster.ok(["cluster", "update", "--level", "2"]);
+fn restarts_are_suspended_until_every_manager_is_upgraded() {
+    let cluster = old_cluster("absent-manager");
     cluster.ok(["service", "create", "jobs", "--secret", "pw", "--on-rotate", "signal:TERM"]);
-    for words in ["service update jobs --update-monitor 1s", "secret rollback pw other"] {
-        assert!(cluster.refused(words.split(' ')).contains("needs cluster level 3"));
-    }
-    let machine = keyhole_tests::Machine { node: cluster.node(), cluster };
-    let mut task = crate::readers::job(
+    let machine = Machine { node: cluster.node(), cluster };
+    let cluster = &machine.cluster;
+    let mut job = crate::readers::job(
         &machine,
         "trap exit TERM; read x <pw; echo ready; while :; do sleep 0.05; done",
     );
-    let output = machine
-        .cluster
-        .keyhole_with(["secret", "rotate", "--wait=read", "--wait-timeout=5s", "pw", "-"], b"new");
-    assert!(
-        output.code == 1 && output.stderr.contains("no new process has read that"),
-        "{output:?}"
-    );
-    task.wait();
+    let reason = "restarts are suspended and the health of services is unknown, because the \
+                  cluster is at level 2; it moves to level 3 once all managers are reachable";
+    assert!(problems(cluster).contains(reason), "{}", problems(cluster));
+    let refused = cluster.refused(["cluster", "update", "--level", "3"]);
+    assert!(refused.contains("(127.0.0.1:7072) is unreachable"), "{refused}");
+
+    let output = cluster.keyhole_with(["secret", "rotate", "pw", "-"], b"two");
+    let warning = "jobs: restarts are suspended, because the cluster is below level 3";
+    assert!(output.code == 0 && output.stderr.contains(warning), "{output:?}");
+    let refused = cluster.refused_with(["secret", "rotate", "--wait=read", "pw", "-"], b"three");
+    assert!(refused.contains("its outcome is unknown") && refused.contains("jobs"), "{refused}");
+    let refused = cluster.refused_with(["secret", "rotate", "--canary", "pw", "-"], b"four");
+    assert!(refused.contains("needs cluster level 3"), "{refused}");
+    assert_eq!(cluster.ok(["secret", "status", "pw", "--format", "{{.State}}"]), "outdated\n");
+
+    remove_absent_manager(cluster);
+    job.wait();
 }

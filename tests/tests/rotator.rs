@@ -40,7 +40,10 @@ pub(super) struct PostgresFixture {
 
 impl PostgresFixture {
     pub(super) fn open() -> Self {
-        let machine = Machine::start();
+        Self::on(Machine::start())
+    }
+
+    fn on(machine: Machine) -> Self {
         let dir = machine.node.test_env().dir().join("x");
         fs::create_dir_all(&dir).unwrap();
         fs::set_permissions(&dir, PermissionsExt::from_mode(0o777)).unwrap();
@@ -362,6 +365,27 @@ fn a_leak_a_removal_and_a_restored_backup_leave_working_passwords() {
     cluster.ok(["cluster", "restore"].into_iter().chain(args));
     cluster.resume();
     both(&shop);
+}
+
+#[test]
+#[ignore = "needs root"]
+fn no_password_is_revoked_below_level_3() {
+    let cluster = crate::levels::old_cluster("absent-manager");
+    let shop = PostgresFixture::on(Machine { node: cluster.node(), cluster });
+    let _rotator = shop.rotator();
+    let can_log_in = || shop.as_admin("SELECT rolcanlogin FROM pg_roles WHERE rolname = 'shop_a'");
+    shop.machine.wait_until("the first credential", || shop.list("{{.Version}}") == "1\n");
+
+    shop.machine.cluster.ok(["secret", "rotate", "--wait=false", "db"]);
+    wait::until_within(MINUTE, "the reason", || match shop.list("{{.Problem}}") {
+        problem if problem.contains("unknown below cluster level 3") => Ok(()),
+        other => Err(other),
+    });
+    assert_eq!(can_log_in(), "t");
+    crate::levels::remove_absent_manager(&shop.machine.cluster);
+    wait::until_within(MINUTE, "the revocation", || {
+        (can_log_in() == "f").then_some(()).ok_or_else(|| shop.list("{{.Problem}}"))
+    });
 }
 
 #[test]

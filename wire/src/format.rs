@@ -6,6 +6,7 @@
 //! with every change that an older receiver would misread, but not for a new field that it can
 //! ignore.
 
+use keyhole_domain::{PREVIOUS_LEVEL, first_release};
 use tonic::metadata::MetadataMap;
 use tonic::{Request, Status};
 
@@ -42,6 +43,16 @@ pub fn check(request: Request<()>) -> Result<Request<()>, Status> {
         ))),
         Ok(_) => Ok(request),
     }
+}
+
+/// Why a manager of this version cannot be in one cluster with this program, and what to do.
+pub fn unsupported_peer(version: &str) -> String {
+    let previous = first_release(PREVIOUS_LEVEL);
+    format!(
+        "keyhole {version} cannot run beside {}; upgrade all managers to {previous} first, or stop \
+         them all and upgrade them together",
+        env!("CARGO_PKG_VERSION")
+    )
 }
 
 /// The Keyhole version that the sender claims. Empty if it is missing or invalid.

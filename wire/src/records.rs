@@ -8,7 +8,7 @@ use keyhole_domain::{
     AssignedGrant, AssignedTask, FileMode, GrantId, Revision, TaskId, UpdateConfig, ValueKey,
     Version,
 };
-use keyhole_domain::{HoldKind, Verdict};
+use keyhole_domain::{HoldKind, OnRotate, Verdict};
 use keyhole_proto::v1;
 
 /// A message with an invalid field.
@@ -102,7 +102,8 @@ pub fn task(record: &v1::AssignedTaskRecord) -> Result<AssignedTask, RecordError
         grants: record.grants.iter().map(grant).collect::<Result<_, _>>()?,
         rejected: (!record.rejected.is_empty()).then(|| record.rejected.clone()),
         // Ignore an action that only a newer manager knows: the task still needs its files.
-        on_rotate: record.on_rotate.parse().ok(),
+        // Below cluster level 3, a manager of 0.4 asks nodes to restart tasks by themselves.
+        on_rotate: record.on_rotate.parse().ok().filter(|action| !OnRotate::is_restart(*action)),
         is_canary: record.is_canary,
         is_held: record.is_held,
     })

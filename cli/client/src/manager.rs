@@ -88,14 +88,7 @@ impl ManagerClient {
 
     /// Refuses `feature` below a cluster level. An older manager would silently drop it from the request.
     pub async fn require_level(&mut self, level: u32, feature: &str) -> Result<(), Failure> {
-        if self.seal_recipient().await?.level >= level {
-            return Ok(());
-        }
-        // Release 0.(N+1) introduced level N.
-        Err(Failure::new(format!(
-            "{feature} needs cluster level {level}: upgrade all managers to 0.{}, then run 'keyhole cluster update --level {level}'",
-            level + 1
-        )))
+        self.seal_recipient().await?.require_level(level, feature)
     }
 
     /// Gets the public key with which values are sealed (encrypted) for this manager.

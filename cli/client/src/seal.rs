@@ -79,6 +79,17 @@ impl SealRecipient {
         })
     }
 
+    /// Refuses `feature` below a cluster level.
+    pub fn require_level(&self, level: u32, feature: &str) -> Result<(), Failure> {
+        if self.level >= level {
+            return Ok(());
+        }
+        Err(Failure::new(format!(
+            "{feature} needs cluster level {level}: finish the upgrade of the managers (see \
+             'keyhole status'), or run 'keyhole cluster update --level {level}'"
+        )))
+    }
+
     /// Seals a value for one kind of request. `name` is the secret's name or id as the request
     /// gives it. For a value that is not a secret, it is a description such as `passphrase`.
     pub fn seal(

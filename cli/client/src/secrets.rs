@@ -101,22 +101,13 @@ pub fn result_lines(changed: &[v1::SecretChanged]) -> String {
     results.map(|result| format!("{}: version {}\n", result.name, result.version)).collect()
 }
 
-/// The health of the services that received these secrets. Managers before 0.4 have no rollouts.
+/// The health of the services that received these secrets.
 pub async fn rollouts(
     manager: &mut ManagerClient,
     changed: &[v1::SecretChanged],
 ) -> Result<tonic::Response<v1::RolloutList>, tonic::Status> {
     let secrets = changed.iter().map(|secret| secret.id.clone()).collect();
-    match manager
-        .api
-        .rollout_status(v1::RolloutStatusRequest { secrets, ..Default::default() })
-        .await
-    {
-        Err(status) if status.code() == tonic::Code::Unimplemented => {
-            Ok(v1::RolloutList::default().into())
-        }
-        response => response,
-    }
+    manager.api.rollout_status(v1::RolloutStatusRequest { secrets, ..Default::default() }).await
 }
 
 /// Creates each secret that does not exist, and rotates each one that has another value. `items` are

@@ -9,7 +9,7 @@ use std::time::Duration;
 use keyhole_client::manager::{ManagerClient, failure_about, object_request};
 use keyhole_client::seal::SealPurpose;
 use keyhole_client::secrets::{self, AppliedSecret, apply, lost_rollback_warning, remove};
-use keyhole_domain::{ImportedVersions, MAX_REQUEST_BYTES};
+use keyhole_domain::{ImportedVersions, MAX_REQUEST_BYTES, min_level};
 use keyhole_proto::v1;
 use keyhole_secmem::SecretBytes;
 use keyhole_terminal::failure::Failure;
@@ -55,8 +55,8 @@ impl<'a> Reconciler<'a> {
         let mut facts = ClusterFacts::default();
         match manager.seal_recipient().await {
             Ok(recipient) => {
+                recipient.require_level(min_level::DOCKER_PROJECTS, "'keyhole docker'")?;
                 facts.level = recipient.level;
-                facts.knows_origins = recipient.knows_origins;
             }
             // An operator who may only read can still scale a service.
             Err(failure) if failure.grpc_code() == Some(Code::PermissionDenied) => {
@@ -360,7 +360,7 @@ impl<'a> Reconciler<'a> {
         mut labels: BTreeMap<String, String>,
         value: &SecretBytes,
     ) -> Result<v1::SecretChanged, Failure> {
-        if self.facts.knows_origins && plan::describe_owner(&labels).is_some() {
+        if plan::describe_owner(&labels).is_some() {
             let imported =
                 ImportedVersions::default().with(self.origin(), keyhole_domain::Version::FIRST);
             labels.insert(ImportedVersions::LABEL.to_owned(), imported.to_string());
@@ -434,11 +434,6 @@ impl<'a> Reconciler<'a> {
             secrets::SecretChange::Kept => self.session.warn(&format!(
                 "secret {name} keeps version {version}, which differs from its file; the secret \
                  is updated only when you edit the file"
-            )),
-            secrets::SecretChange::Rotated if !self.facts.knows_origins => self.session.warn(&format!(
-                "secret {name} was updated from its file, because a manager older than 0.3 cannot \
-                 detect whether the file was edited. If this undid a rotation, find the version \
-                 with 'keyhole secret history {name}' and roll back"
             )),
             _ => self.session.hint(&format!("Secret {applied}")),
         }

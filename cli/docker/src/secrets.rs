@@ -182,7 +182,7 @@ async fn update(session: &DockerSession, secret: &str, body: Body) -> Result<Res
                 name: old.name.clone(),
                 labels,
                 access: FileAccess::DEFAULT,
-                kind: SecretKind::Value { is_empty: false },
+                kind: SecretKind::Value,
                 trigger: UpdateTrigger::Deploy,
             };
             let request = DockerRequest { owner, secrets: vec![wanted], services: Vec::new() };

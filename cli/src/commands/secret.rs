@@ -14,7 +14,6 @@ mod renew;
 mod rotate;
 mod show;
 pub(super) mod status;
-mod survival;
 mod values;
 
 pub(super) use delivery::WaitOptions;

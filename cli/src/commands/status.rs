@@ -17,9 +17,8 @@ use keyhole_terminal::render::inspect::InspectFormat;
 use keyhole_terminal::render::pluralize;
 use keyhole_terminal::render::timestamp::TemplateTime;
 use keyhole_terminal::text::printable;
-use tonic::Code;
 
-use crate::commands::cluster::status::{EXIT_UNUSABLE, exit_code, finish_check};
+use crate::commands::cluster::status::{EXIT_UNUSABLE, finish_check};
 use crate::commands::node;
 
 /// The end of the help of `keyhole status`.
@@ -112,30 +111,7 @@ async fn show_local_node(global: &GlobalOptions, console: &mut Console) -> Resul
 pub(super) async fn fetch_problems(
     manager: &mut ManagerClient,
 ) -> Result<v1::ProblemList, Failure> {
-    match manager.api.list_problems(v1::ListProblemsRequest::default()).await {
-        Err(status) if status.code() == Code::Unimplemented => fetch_legacy_problems(manager).await,
-        answer => Ok(answer?.into_inner()),
-    }
-}
-
-/// Builds a list for a manager before 0.3, whose only entry says that the manager is too old.
-async fn fetch_legacy_problems(manager: &mut ManagerClient) -> Result<v1::ProblemList, Failure> {
-    let cluster = manager.api.cluster_status(v1::ClusterStatusRequest {}).await?.into_inner();
-    let too_old = v1::Problem {
-        kind: ProblemKind::Unknown.as_str().to_owned(),
-        heading: ProblemKind::Unknown.heading().to_owned(),
-        text: "this manager is older than 0.3 and cannot list problems; until you upgrade it, use"
-            .to_owned(),
-        command: "keyhole cluster status".to_owned(),
-        exit_code: exit_code(&cluster).max(1).into(),
-        ..v1::Problem::default()
-    };
-    Ok(v1::ProblemList {
-        problems: vec![too_old],
-        nodes: cluster.nodes,
-        cluster: Some(cluster),
-        sections: Vec::new(),
-    })
+    Ok(manager.api.list_problems(v1::ListProblemsRequest::default()).await?.into_inner())
 }
 
 impl Report {
@@ -289,10 +265,7 @@ fn problem_datum(problem: &v1::Problem) -> Datum {
 }
 
 pub(super) fn severity(problem: &v1::Problem) -> Severity {
-    // Managers before 0.4 send only the kind.
-    Severity::parse(&problem.severity)
-        .or_else(|| ProblemKind::parse(&problem.kind).map(ProblemKind::severity))
-        .unwrap_or(Severity::Warning)
+    Severity::parse(&problem.severity).unwrap_or(Severity::Warning)
 }
 
 fn has_kind(problem: &v1::Problem, kinds: &[ProblemKind]) -> bool {

@@ -395,7 +395,7 @@ impl Operator for FakeManager {
     }
 
     async fn rollout_status(&self, _: Request<RolloutStatusRequest>) -> RpcResult<RolloutList> {
-        Err(Status::unimplemented("as a manager of 0.3 answers"))
+        Ok(Response::new(RolloutList::default()))
     }
 
     async fn secret_statuses(

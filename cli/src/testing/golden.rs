@@ -416,13 +416,7 @@ fn an_unimplemented_rpc_is_reported_as_a_version_mismatch() {
 #[test]
 fn status_does_not_vouch_for_a_manager_without_a_list_of_problems() {
     let ran = keyhole(&["status", "--check"]);
-    assert_eq!(
-        ran.out,
-        "cluster ok: 2 managers, 2 nodes; last backup 2 min ago\n\
-         NOT KNOWN      this manager is older than 0.3 and cannot list problems; until\n               \
-         you upgrade it, use: keyhole cluster status\n"
-    );
-    assert_eq!((ran.err.as_str(), ran.code), ("", 1));
+    assert!(ran.code != 0 && ran.err.contains("upgrade whichever is older"), "{}", ran.err);
 }
 
 #[test]

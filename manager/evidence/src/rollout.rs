@@ -122,14 +122,16 @@ impl<'a> Inputs<'a> {
         self.service.spec.update.monitor(self.service.spec.is_paced())
     }
 
-    /// Counts offline nodes and tasks without files. Such a task, for example on a drained node,
-    /// still needs a restart once its files return.
+    /// Counts offline nodes, tasks on old nodes, and tasks without files, as on a drained node. Such
+    /// a task still needs a restart later.
     fn skipped(self) -> u32 {
         let running =
             self.state.tasks_of_service(self.service.id).filter(|task| task.end.is_none());
-        let without_files =
-            running.filter(|task| self.state.admission(task) != TaskAdmission::Admitted);
-        (self.observed.offline.len() + without_files.count()).try_into().unwrap_or(u32::MAX)
+        let waiting = running.filter(|task| {
+            self.state.admission(task) != TaskAdmission::Admitted
+                || !self.state.supports_rollouts(task.node)
+        });
+        (self.observed.offline.len() + waiting.count()).try_into().unwrap_or(u32::MAX)
     }
 
     fn has_change(self, replica: &Replica) -> bool {

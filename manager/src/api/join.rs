@@ -6,7 +6,7 @@ use std::io;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
-use keyhole_domain::{NodeId, min_level};
+use keyhole_domain::{NodeId, PREVIOUS_LEVEL, min_level};
 use keyhole_proto::v1;
 use keyhole_state::{Command, Member, Rejection, State, TokenRole};
 use keyhole_wire::format;
@@ -154,11 +154,12 @@ fn check_manager_level(
     by: &Authorized<act::Join>,
     level: u32,
 ) -> Result<(), Status> {
-    let needed = manager.view(by, State::level);
+    let current = manager.view(by, State::level);
+    let needed = current.max(PREVIOUS_LEVEL);
     if level < needed {
         return Err(Status::failed_precondition(format!(
-            "the cluster is at level {needed}, but this keyhole supports only levels up to \
-             {level}; install version {}, which the other managers run",
+            "the cluster is at level {current} and its managers must support level {needed}, but \
+             this keyhole supports only levels up to {level}; install version {}",
             env!("CARGO_PKG_VERSION")
         )));
     }

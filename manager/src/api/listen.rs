@@ -10,10 +10,11 @@ mod timing;
 use std::convert::Infallible;
 use std::future::{Future, ready};
 use std::net::SocketAddr;
+use std::sync::Once;
 use std::time::Duration;
 
 use futures::FutureExt;
-use keyhole_domain::MAX_REQUEST_BYTES;
+use keyhole_domain::{MAX_REQUEST_BYTES, PREVIOUS_LEVEL};
 use keyhole_proto::v1::ca_server::CaServer;
 use keyhole_proto::v1::dispatch_server::DispatchServer;
 use keyhole_proto::v1::operator_server::{Operator, OperatorServer};
@@ -22,7 +23,7 @@ use keyhole_wire::format;
 use keyhole_wire::tls::{ServerLimits, incoming};
 use tokio::net::TcpListener;
 use tonic::body::Body;
-use tonic::service::interceptor::InterceptorLayer;
+use tonic::service::interceptor::{InterceptedService, InterceptorLayer};
 use tonic::transport::{Error, Server};
 use tonic::{Request, Status};
 use tower::layer::util::{Identity, Stack};
@@ -93,6 +94,17 @@ fn server(
 
 type CheckFormat = fn(Request<()>) -> Result<Request<()>, Status>;
 
+/// A release runs only beside the previous one (ADR 32).
+fn refuse_old_manager(request: Request<()>) -> Result<Request<()>, Status> {
+    static LOGGED: Once = Once::new();
+    if format::level(request.metadata()) >= PREVIOUS_LEVEL {
+        return Ok(request);
+    }
+    let reason = format::unsupported_peer(format::version(request.metadata()));
+    LOGGED.call_once(|| tracing::error!(reason, "refusing the calls of an older manager"));
+    Err(Status::failed_precondition(reason))
+}
+
 /// The gRPC services of one manager.
 #[derive(Clone)]
 pub(crate) struct GrpcServices {
@@ -126,7 +138,7 @@ impl GrpcServices {
         server(&self.requests)
             .layer(MapRequestLayer::new(drop_unauthorized_body))
             .add_service(ca)
-            .add_service(peer)
+            .add_service(InterceptedService::new(peer, refuse_old_manager))
             .add_service(dispatch.max_decoding_message_size(MAX_DISPATCH_BYTES))
             .add_service(self.operator())
             .serve_with_incoming_shutdown(accepted, stop)

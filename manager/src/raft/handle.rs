@@ -8,7 +8,7 @@ use super::error::{ProposeError, StartError};
 use super::log::{LogStore, wait_durable};
 use super::machine::StateMachine;
 use super::outcomes::{ProposalFate, SentProposal};
-use super::peer_connection::{PeerDialer, max_command_bytes};
+use super::peer_connection::{MAX_COMMAND_BYTES, PeerDialer};
 use super::peers::{Peers, VOTE_TIMEOUT};
 use super::policy::{StartOptions, raft_config};
 use super::scan::RowScan;
@@ -192,9 +192,8 @@ impl RaftHandle {
     pub async fn propose(&self, envelope: Envelope) -> Result<CommittedCommand, ProposeError> {
         // An entry that no call can carry would block all entries behind it.
         let bytes = encode_envelope(&envelope).encoded_len();
-        let limit = max_command_bytes(self.read(State::level));
-        if bytes > limit {
-            return Err(ProposeError::TooLarge { bytes, limit });
+        if bytes > MAX_COMMAND_BYTES {
+            return Err(ProposeError::TooLarge { bytes, limit: MAX_COMMAND_BYTES });
         }
         let envelope = Arc::new(envelope);
         let command = LogCommand { envelope, proposal: new_proposal_id()? };

@@ -5,7 +5,7 @@
 //!
 //! A caller may time out before the connection is made. The connection is still made, and later
 //! callers can use it.
-use keyhole_domain::{ClusterId, min_level};
+use keyhole_domain::ClusterId;
 use keyhole_proto::v1::peer_client::PeerClient;
 use keyhole_wire::http2;
 use keyhole_wire::tls::{
@@ -42,9 +42,7 @@ const SILENCE_TIMEOUT: Duration = Duration::from_secs(1);
 pub(crate) const MAX_MESSAGE_BYTES: usize = 21 << 20;
 
 /// The largest encoded command, in bytes. It leaves room for the rest of a call.
-pub(super) const fn max_command_bytes(level: u32) -> usize {
-    if level < min_level::LARGE_MESSAGES { (16 << 20) - (4 << 10) } else { 20 << 20 }
-}
+pub(super) const MAX_COMMAND_BYTES: usize = 20 << 20;
 
 /// Why there is no connection to another manager.
 #[derive(Debug, thiserror::Error)]

@@ -152,11 +152,8 @@ impl State {
             Ok(grants) => (grants, None),
             Err(reason) => ([].into(), Some(reason)),
         };
-        // The leader orders restarts, unless the node does not support rollouts.
-        let on_rotate = service
-            .spec
-            .on_rotate()
-            .filter(|action| !(action.is_restart() && self.supports_rollouts(task.node)));
+        // The leader orders restarts. An old node would restart its tasks by itself.
+        let on_rotate = service.spec.on_rotate().filter(|action| !action.is_restart());
         Some(AssignedTask {
             id: task.id,
             service: service.name.clone(),

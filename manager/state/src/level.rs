@@ -2,8 +2,8 @@
 //!
 //! Managers are upgraded one at a time, and each applies every command. An older manager would drop
 //! unknown fields and apply its own rules to known commands, so every new field, command and rule
-//! belongs to a level and is used only from that level on. An operator raises the level once no
-//! manager needs the older release.
+//! belongs to a level and is used only from that level on. The leader raises the level to that of
+//! the previous release, and an operator raises it further.
 //!
 //! Invariant: the level never decreases. It comes from the state, never from the binary, because a
 //! manager replays old entries after a restart.
@@ -13,8 +13,8 @@ use std::collections::BTreeSet;
 use keyhole_domain::{NodeId, ReadPattern, UpdateConfig, first_release, min_level};
 
 use crate::{
-    Command, Outcome, Rejection, Role, RowKey, RunningTasks, Service, ServiceRequest, SourceStep,
-    State, apply::CommandEffects,
+    Command, Node, Outcome, Rejection, Role, RowKey, RunningTasks, Service, ServiceRequest,
+    SourceStep, State, apply::CommandEffects,
 };
 
 /// The level that a command requires, and the feature that requires it. `None` if every release
@@ -149,10 +149,27 @@ fn spec_required_level(spec: &ServiceRequest) -> Option<(u32, String)> {
 }
 
 impl State {
-    /// The cluster level. It is 0 in a cluster that a release before 0.2 has created, until an
-    /// operator raises it.
+    /// The cluster level. A cluster that a release before 0.2 has created begins at 0.
     pub fn level(&self) -> u32 {
         self.level
+    }
+
+    /// A service whose constraints would admit or exclude a node differently if host names were
+    /// case-insensitive, as they are from level 1 on.
+    pub fn case_sensitive_placement(&self) -> Option<(&Service, &Node)> {
+        if self.level >= min_level::CASELESS_HOSTNAMES {
+            return None;
+        }
+        self.services.values().find_map(|service| {
+            let admits = |node: &Node, level| {
+                let constraints = &service.spec.constraints;
+                constraints.iter().all(|constraint| constraint.admits(&node.facts(), level))
+            };
+            let differs = |node: &&Node| {
+                admits(node, self.level) != admits(node, min_level::CASELESS_HOSTNAMES)
+            };
+            Some((service, self.nodes.values().find(differs)?))
+        })
     }
 
     /// Whether a node's reported `level` still has to be recorded. Nothing is recorded below

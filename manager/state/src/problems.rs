@@ -18,11 +18,10 @@ mod rotations;
 mod secrets;
 mod services;
 mod stores;
-mod without_rollouts;
 
 pub use facts::{
-    ClusterFacts, ManagerFacts, NodePollResult, OldVersionUse, Outage, ProblemFacts, ProgramExit,
-    RefusedStart, RotatorFacts, SectionFacts, StoppedRestart, TaskWithoutFiles, UnknownVersionUse,
+    ClusterFacts, ManagerFacts, NodePollResult, OldVersionUse, Outage, ProblemFacts, RefusedStart,
+    RotatorFacts, SectionFacts, TaskWithoutFiles, UnknownVersionUse,
 };
 pub use kind::{Problem, ProblemKind, Severity};
 
@@ -52,8 +51,6 @@ pub fn problems(visible: ScopedState<'_>, facts: &ProblemFacts) -> Vec<Problem> 
     if facts.cluster.as_ref().is_none_or(|cluster| cluster.has_quorum) {
         collector.check_nodes();
         collector.check_tasks();
-        collector.check_exits();
-        collector.check_restarts();
         collector.problems.extend(facts.rollouts.iter().cloned());
         collector.check_mismatches();
         collector.check_refused_starts();

@@ -10,12 +10,13 @@ mod track;
 use std::collections::{BTreeMap, BTreeSet};
 
 use keyhole_domain::{
-    NodeId, OnRotate, Revision, SecretId, ServiceId, TaskId, Timestamp, Version, min_level,
+    NodeId, OnRotate, Revision, SecretId, ServiceId, TaskId, Timestamp, Version, first_release,
+    min_level,
 };
 
 pub(crate) use self::track::VersionSwitches;
 use crate::apply::CommandEffects;
-use crate::{Outcome, Rejection, RowKey, ServiceSpec, State};
+use crate::{Command, Outcome, Rejection, RowKey, Service, ServiceSpec, State};
 
 /// The rollout of one service, from cluster level 3 on.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -236,10 +237,41 @@ impl State {
         &self.rollouts
     }
 
-    /// Whether a node takes part in rollouts. Any other node restarts its tasks by itself.
+    /// Whether a node takes part in rollouts. The tasks of any other node are not restarted, and
+    /// their health is unknown.
     pub fn supports_rollouts(&self, node: NodeId) -> bool {
         self.level >= min_level::ROLLOUTS
             && self.nodes.get(&node).is_some_and(|node| node.level >= min_level::ROLLOUTS)
+    }
+
+    /// Why rollouts cannot restart and judge all running tasks of a service, if they cannot.
+    pub fn rollout_gap(&self, service: ServiceId) -> Option<String> {
+        let mut running = self.tasks.by_service(service).filter(|task| task.end.is_none());
+        let task = running.find(|task| !self.supports_rollouts(task.node))?;
+        Some(if self.level < min_level::ROLLOUTS {
+            format!("the cluster is below level {}", min_level::ROLLOUTS)
+        } else {
+            let hostname = &self.nodes.get(&task.node)?.hostname;
+            format!("node {hostname} needs Keyhole {} or later", first_release(min_level::ROLLOUTS))
+        })
+    }
+
+    /// The commands that begin the rollouts which a cluster has missed below level 3. That level has
+    /// no command for this, but the claim of a running task makes the leader look for old versions.
+    pub fn resume_suspended_restarts(&self) -> Vec<Command> {
+        let paced = self.services.values().filter(|service| service.spec.is_paced());
+        let running =
+            |service: &Service| self.tasks.by_service(service.id).find(|task| task.end.is_none());
+        let claims = paced.filter_map(running).map(|task| Command::ClaimTask {
+            id: task.id,
+            service: task.service,
+            node: task.node,
+            cgroup: task.cgroup.clone(),
+            pod: task.pod.clone(),
+            is_running: true,
+            succeeds: None,
+        });
+        claims.collect()
     }
 
     /// Stores the progress that the leader has assessed. A stale update is dropped, and the leader

@@ -131,10 +131,7 @@ enum Request {
         task: Task,
         reply: Option<oneshot::Sender<Result<(), ClaimError>>>,
     },
-    Restarting {
-        service: String,
-        task: Option<Task>,
-    },
+    Restarting(Task),
     End {
         task: TaskId,
         reason: String,
@@ -166,12 +163,11 @@ impl AgentHandle {
         outcome
     }
 
-    /// Sets which task of a service is being restarted for a new version, if any. The next new task
+    /// Sets which task of a service is being restarted for a new version. The next new task
     /// with the same [cgroup](crate::memory::registry::TaskKind::workload_cgroup) is its successor.
-    pub fn set_restarting(&self, service: &str, task: Option<Task>) {
+    pub fn set_restarting(&self, task: Task) {
         // Sending fails only during shutdown. The successor then gets the current version.
-        let _shutting_down =
-            self.requests.send(Request::Restarting { service: service.to_owned(), task });
+        let _shutting_down = self.requests.send(Request::Restarting(task));
     }
 
     /// Gives the agent the newest token of a pod. The claim of a pod waits until it has one.

@@ -1,6 +1,6 @@
 //! Watches whether the main process of a task survives a new version. A *crash watch* starts when
 //! the process is signalled, or at the task's first read of the version, and lasts
-//! [`WATCH_DURATION`]. It serves managers and CLIs that do not know rollouts. Rollouts use the
+//! [`WATCH_DURATION`]. It serves canaries and `secret status`. Rollouts use the
 //! longer watch of [`ExitLog`], which also starts here.
 //!
 //! Invariant: an exit is recorded before its crash watch finishes. So whoever sees no watch and

@@ -9,7 +9,7 @@ use std::io;
 use std::os::unix::fs::DirBuilderExt;
 use std::path::{Path, PathBuf};
 
-use keyhole_domain::{AssignedTask, OnRotate, ServiceName, TaskId, Timestamp, ValueKey};
+use keyhole_domain::{AssignedTask, OnRotate, TaskId, Timestamp, ValueKey};
 use parking_lot::Mutex;
 use serde::{Deserialize, Serialize};
 
@@ -30,9 +30,6 @@ struct Entry {
     /// How the program was notified, and when.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     last: Option<(String, u64)>,
-    /// Why the program was not restarted for these versions.
-    #[serde(default, skip_serializing_if = "Option::is_none")]
-    left: Option<String>,
 }
 
 /// The versions that each program was notified of.
@@ -40,8 +37,6 @@ struct Entry {
 pub struct ReloadHistory {
     dir: PathBuf,
     entries: Mutex<BTreeMap<TaskId, Entry>>,
-    /// The services whose last restart has failed, with the reason.
-    stopped: Mutex<BTreeMap<ServiceName, String>>,
 }
 
 impl ReloadHistory {
@@ -69,7 +64,7 @@ impl ReloadHistory {
                 }
             }
         }
-        Self { dir, entries: Mutex::new(entries), stopped: Mutex::default() }
+        Self { dir, entries: Mutex::new(entries) }
     }
 
     /// Whether one of the task's files has changed its version since the program was last notified.
@@ -109,35 +104,7 @@ impl ReloadHistory {
         let entry = entries.entry(task.id).or_default();
         entry.files.extend(files(task));
         entry.last = Some((reload.how.to_string(), reload.at.0));
-        entry.left = None;
         self.write(task.id, entry);
-    }
-
-    /// Records that a task is not restarted for these files. Without a reason, it needs no restart.
-    pub fn record_skipped(&self, task: &AssignedTask, reason: Option<&str>) {
-        let entry =
-            Entry { files: files(task).collect(), last: None, left: reason.map(str::to_owned) };
-        self.write(task.id, &entry);
-        self.entries.lock().insert(task.id, entry);
-    }
-
-    /// Why a task was not restarted.
-    pub fn skip_reason(&self, task: TaskId) -> Option<String> {
-        self.entries.lock().get(&task)?.left.clone()
-    }
-
-    /// Records why the restarts of a service have stopped. `None` means that they work.
-    pub fn set_stopped(&self, service: &ServiceName, reason: Option<String>) {
-        let mut stopped = self.stopped.lock();
-        match reason {
-            Some(reason) => stopped.insert(service.clone(), reason),
-            None => stopped.remove(service),
-        };
-    }
-
-    /// The services whose restarts have stopped, with the reasons.
-    pub fn stopped(&self) -> BTreeMap<ServiceName, String> {
-        self.stopped.lock().clone()
     }
 
     /// `None` if the task's program was never notified.

@@ -4,11 +4,11 @@
 //! Invariants: a program is notified after its task sees the new version, and once per version.
 //! Within a service, the next program is notified only when the previous one has read the new
 //! version, or after [`READ_TIMEOUT`], so they do not all reload at once. The node runs no
-//! user-supplied command: it sends a signal, or asks systemd.
+//! user-supplied command: it sends a signal, or asks systemd. Only the leader orders restarts; see
+//! `evidence::health`.
 
 mod program;
 mod reads;
-mod restart;
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::io;
@@ -21,7 +21,6 @@ use tokio::runtime::Handle;
 use tokio::task::JoinHandle;
 use tokio::time::{Instant, sleep, timeout};
 
-use crate::cluster::agent::AgentHandle;
 use crate::evidence::crash_watcher::CrashWatcher;
 use crate::evidence::reload_history::{LastReload, ReloadHistory};
 use crate::kernel::cgroups::CgroupRoot;
@@ -50,7 +49,6 @@ pub struct Reloader {
     history: Arc<ReloadHistory>,
     reads: Arc<AwaitedReads>,
     crash_watcher: Arc<CrashWatcher>,
-    agent: AgentHandle,
     /// The assignment that tasks see.
     shown: Mutex<Arc<Assignment>>,
     /// The tasks to notify, by service. A service has an entry while [`Self::notify_service`] runs
@@ -65,11 +63,10 @@ impl Reloader {
         history: Arc<ReloadHistory>,
         reads: Arc<AwaitedReads>,
         crash_watcher: Arc<CrashWatcher>,
-        agent: AgentHandle,
     ) -> Arc<Self> {
         let shown = Mutex::default();
         let queues = Mutex::default();
-        Arc::new(Self { root, updater, history, reads, crash_watcher, agent, shown, queues })
+        Arc::new(Self { root, updater, history, reads, crash_watcher, shown, queues })
     }
 
     /// Compares each assignment with what the programs know, on a thread of its own. Call this
@@ -140,8 +137,7 @@ impl Reloader {
             let processes = self.main_processes(task).await;
             let is_starting = |process| match how {
                 OnRotate::Signal(signal) => program::is_starting(process, signal),
-                OnRotate::Reload => false,
-                OnRotate::Restart => program::is_runtime(process),
+                OnRotate::Reload | OnRotate::Restart => false,
             };
             if !processes.iter().any(is_starting) || Instant::now() > deadline {
                 return Some((how, processes));
@@ -159,24 +155,20 @@ impl Reloader {
         else {
             return;
         };
-        let signal = match how {
-            OnRotate::Signal(signal) => Some(signal),
-            OnRotate::Reload => None,
-            OnRotate::Restart => return self.restart(&task, &assigned, processes).await,
-        };
 
         let versions = self.history.pending(&assigned);
-        let is_restart = signal.is_some_and(|signal| signal.number() == libc::SIGTERM);
+        let is_restart = false;
         let watched =
             processes.iter().filter_map(|process| ProcessHandle::open(process.id)).collect();
         self.crash_watcher.start_on_signal(id, &versions, watched, is_restart);
         let read = self.reads.wait_for_read(id, versions);
-        let result = match signal {
-            Some(signal) => program::signal(&processes, signal),
-            None => self
+        let result = match how {
+            OnRotate::Signal(signal) => program::signal(&processes, signal),
+            OnRotate::Reload => self
                 .run_blocking(&task, program::reload_unit)
                 .await
                 .unwrap_or(Err(ReloadError::NoProcess)),
+            OnRotate::Restart => return,
         };
         // After a failure, too: the next attempt would fail in the same way.
         self.history.record(&assigned, LastReload { how, at: now() });

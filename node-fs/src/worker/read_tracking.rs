@@ -6,7 +6,6 @@ use std::sync::Arc;
 
 use keyhole_domain::TaskId;
 
-use crate::cluster::agent::AgentHandle;
 use crate::config::NodeConfig;
 use crate::evidence::audit::{Audit, OpenAttempt};
 use crate::evidence::crash_watcher::CrashWatcher;
@@ -63,14 +62,13 @@ impl ReadTracking {
         Self { readers, crash_watcher, history, reads, updater: updater.clone() }
     }
 
-    pub(super) fn reloader(&self, root: Arc<CgroupRoot>, agent: AgentHandle) -> Arc<Reloader> {
+    pub(super) fn reloader(&self, root: Arc<CgroupRoot>) -> Arc<Reloader> {
         Reloader::new(
             root,
             self.updater.clone(),
             self.history.clone(),
             self.reads.clone(),
             self.crash_watcher.clone(),
-            agent,
         )
     }
 

@@ -34,10 +34,6 @@ impl Batches {
         Self(ranges)
     }
 
-    pub(super) fn one_by_one(items: &[NamedItem]) -> Self {
-        Self((0..items.len()).map(|index| index..index + 1).collect())
-    }
-
     pub fn pop(&mut self) -> Option<Range<usize>> {
         self.0.pop_front()
     }

@@ -27,8 +27,6 @@ pub trait StoreManagers: Sync {
         &self,
         section: &SectionName,
     ) -> impl Future<Output = Result<Vec<v1::KnownItem>, ManagerError>> + Send;
-    /// Whether one command can have several items.
-    fn can_batch(&self) -> impl Future<Output = Result<bool, ManagerError>> + Send;
     /// Sends the writes and their items' values in one command. Returns `None` if another run won
     /// the race.
     fn write_items(
@@ -190,17 +188,10 @@ impl StoreRun {
 
     async fn write_pending(&mut self, managers: &impl StoreManagers) -> Result<(), ManagerError> {
         let (writes, items): (Vec<_>, Vec<_>) = self.pending.drain(..).unzip();
-        let (mut batches, split_warning) = if managers.can_batch().await? {
-            (Batches::new(&items), SPLIT_WARNING)
-        } else {
-            (
-                Batches::one_by_one(&items),
-                "the items change one by one; to change them together, raise the cluster level to 3",
-            )
-        };
+        let mut batches = Batches::new(&items);
         while let Some(batch) = batches.pop() {
             match managers.write_items(&writes[batch.clone()], &items[batch.clone()]).await {
-                Ok(Some(reply)) => self.record_reply(reply, split_warning),
+                Ok(Some(reply)) => self.record_reply(reply),
                 Ok(None) => self.lost_race = true,
                 Err(ManagerError::Refused(_)) if batch.len() > 1 => batches.split(batch),
                 Err(ManagerError::Refused(reason)) => {
@@ -212,12 +203,12 @@ impl StoreRun {
         Ok(())
     }
 
-    fn record_reply(&mut self, reply: v1::FollowStoreReply, split_warning: &str) {
+    fn record_reply(&mut self, reply: v1::FollowStoreReply) {
         // A newly created secret does not count, because no task uses it yet.
         if reply.changed.iter().any(|secret| secret.version > 1) {
             self.command_count += 1;
             if self.command_count == 2 {
-                self.walk.warn_about_store(split_warning);
+                self.walk.warn_about_store(SPLIT_WARNING);
             }
         }
         self.changed.extend(reply.changed);

@@ -228,7 +228,7 @@ async fn refresh(
             name: name.clone(),
             labels: BTreeMap::new(),
             access: values::access(name, &ValueSource::File(path))?,
-            kind: SecretKind::Value { is_empty: value.is_empty() },
+            kind: SecretKind::Value,
             trigger: UpdateTrigger::Start,
         };
         secrets.insert(name.clone(), secret);

@@ -3,7 +3,6 @@
 use std::collections::BTreeMap;
 
 use keyhole_proto::v1;
-use keyhole_secmem::SecretBytes;
 use keyhole_terminal::failure::Failure;
 use serde_json::{Value, json};
 use tokio::process::Command;
@@ -148,7 +147,7 @@ impl ComposeProject {
 
         if !services.is_empty() {
             let trigger = if is_run { UpdateTrigger::OneOff } else { UpdateTrigger::Deploy };
-            let request = self.request(&services, &values, trigger)?;
+            let request = self.request(&services, trigger)?;
             Reconciler::for_project(session).await?.reconcile(&request, &values).await?;
         }
         self.stages.lock().await.extend(stages);
@@ -179,19 +178,14 @@ impl ComposeProject {
         if self.stages.lock().await.get(name) != Some(&ContainerStage::Undecided) {
             return Ok(None);
         }
-        let values = SecretValues::new();
-        let request = self.request(
-            &[(service, ContainerStage::Replacing)],
-            &values,
-            UpdateTrigger::AlreadyApplied,
-        )?;
-        reconciler.reconcile(&request, &values).await.map(Some)
+        let request =
+            self.request(&[(service, ContainerStage::Replacing)], UpdateTrigger::AlreadyApplied)?;
+        reconciler.reconcile(&request, &SecretValues::new()).await.map(Some)
     }
 
     fn request(
         &self,
         services: &[(&ComposeService, ContainerStage)],
-        values: &SecretValues,
         trigger: UpdateTrigger,
     ) -> Result<DockerRequest, Failure> {
         let sources: BTreeMap<_, _> =
@@ -200,9 +194,7 @@ impl ComposeProject {
         for (name, source) in sources {
             let path = source.path().unwrap_or_default().to_owned();
             let kind = match source {
-                ValueSource::File(_) | ValueSource::Variable(_) => SecretKind::Value {
-                    is_empty: values.get(name).is_some_and(SecretBytes::is_empty),
-                },
+                ValueSource::File(_) | ValueSource::Variable(_) => SecretKind::Value,
                 ValueSource::Template { inputs, .. } => {
                     SecretKind::Template { inputs: inputs.clone() }
                 }

@@ -2,7 +2,7 @@
 
 use std::collections::BTreeMap;
 
-use keyhole_domain::{SecretName, min_level};
+use keyhole_domain::SecretName;
 use keyhole_proto::v1;
 
 use super::types::*;
@@ -50,15 +50,6 @@ pub(super) fn plan(
             steps.extend(detach_from_file(&request.owner, &facts.secrets[&wanted.name]));
             names.insert(wanted.name.clone(), wanted.name.clone());
             continue;
-        }
-        if wanted.kind == (SecretKind::Value { is_empty: true })
-            && facts.level < min_level::EMPTY_VALUES
-        {
-            return Err(PlanRefusal(format!(
-                "secret {} is empty, which needs cluster level 2: give it a value, or upgrade all \
-                 managers and run 'keyhole cluster update --level 2'",
-                wanted.name
-            )));
         }
 
         let candidates = candidates(&request.owner, &wanted.name);
@@ -228,7 +219,7 @@ fn plan_create(
             describe_secret_owner(other).unwrap_or_else(|| "an operator".to_owned())
         )));
     }
-    if let SecretKind::Value { .. } | SecretKind::Generated = wanted.kind {
+    if let SecretKind::Value | SecretKind::Generated = wanted.kind {
         let labels = labels_with_owner(owner, wanted);
         steps.push(PlanStep::CreateSecret {
             docker_name: wanted.name.clone(),
@@ -263,21 +254,17 @@ fn plan_update(
         steps.push(PlanStep::LabelSecret(request));
     }
 
-    if !matches!(wanted.kind, SecretKind::Value { .. }) {
+    if wanted.kind != SecretKind::Value {
         return false;
     }
     let name = &secret.name;
     match wanted.trigger {
         UpdateTrigger::AlreadyApplied => false,
         UpdateTrigger::Deploy => true,
-        UpdateTrigger::OneOff | UpdateTrigger::Start if !facts.knows_origins => {
-            let reason = if facts.is_read_only {
-                "you do not have permission to change secrets"
-            } else {
-                "the manager is older than 0.3 and cannot detect whether the value has changed"
-            };
+        UpdateTrigger::OneOff | UpdateTrigger::Start if facts.is_read_only => {
             steps.push(PlanStep::Warn(format!(
-                "secret {name} keeps its value until the next 'up', because {reason}"
+                "secret {name} keeps its value until the next 'up', because you do not have \
+                 permission to change secrets"
             )));
             false
         }
@@ -318,7 +305,7 @@ fn plan_sharing(
                  set 'external: true', or assign the secret to the stack with 'keyhole secret \
                  update {name} --label-add {STACK_LABEL}={stack}'"
             ));
-            if !facts.knows_origins {
+            if facts.is_read_only {
                 return Err(refusal);
             }
             let secret = Box::new(secret.clone());

@@ -21,7 +21,7 @@ pub(super) fn plan(
     facts: &ClusterFacts,
     steps: &mut Vec<PlanStep>,
 ) -> Result<(), PlanRefusal> {
-    check_wanted(&service, facts)?;
+    check_wanted(&service)?;
     let Some(found) = facts.services.get(&service.name) else {
         if service.stage != ContainerStage::Removed {
             create(&request.owner, service, facts, steps);
@@ -67,7 +67,7 @@ pub(super) fn plan(
 }
 
 /// Refuses what the manager would refuse, because that would come after other changes.
-fn check_wanted(service: &WantedService, facts: &ClusterFacts) -> Result<(), PlanRefusal> {
+fn check_wanted(service: &WantedService) -> Result<(), PlanRefusal> {
     let refuse = |reason: String| Err(PlanRefusal(format!("service {}: {reason}", service.name)));
     if let Some(Err(error)) =
         service.wanted.on_rotate.as_ref().map(|action| action.parse::<OnRotate>())
@@ -83,15 +83,6 @@ fn check_wanted(service: &WantedService, facts: &ClusterFacts) -> Result<(), Pla
         ));
     }
     for (index, file) in files.iter().enumerate() {
-        // An older manager would ignore the field, and deliver the whole secret.
-        let has_options = file.field.is_some() || file.reads.is_some();
-        if has_options && facts.level < min_level::FIELD_GRANTS && !facts.is_read_only {
-            return refuse(
-                "'field' and 'reads' need cluster level 2; raise it with 'keyhole cluster update \
-                 --level 2'"
-                    .to_owned(),
-            );
-        }
         if let Err(error) = keyhole_domain::FileMode::new(file.access.mode) {
             return refuse(format!("secret {}: {error}", file.secret));
         }
@@ -176,25 +167,15 @@ fn create(
     steps: &mut Vec<PlanStep>,
 ) {
     if let Owner::Project(project) = owner {
-        let unrestricted_warning = |reason: &str| {
-            PlanStep::Warn(format!(
-                "any node can read the secrets of project {project}, because {reason}"
-            ))
-        };
         service.wanted.constraints.clear();
-        if facts.level < min_level::HOSTNAME_LISTS {
-            steps.push(unrestricted_warning(
-                "restricting them to the project's machines needs cluster level 2; raise it with \
-                 'keyhole cluster update --level 2'",
-            ));
-        } else if let Some(node) = &facts.machine.node {
-            service.wanted.constraints.push(format!("{MACHINES_PREFIX}{node}"));
-        } else {
-            steps.push(unrestricted_warning(&format!(
-                "no node has the engine's host name {}; restrict the project's services with \
-                 'keyhole service update SERVICE --constraint-add node.hostname==NAME'",
+        match &facts.machine.node {
+            Some(node) => service.wanted.constraints.push(format!("{MACHINES_PREFIX}{node}")),
+            None => steps.push(PlanStep::Warn(format!(
+                "any node can read the secrets of project {project}, because no node has the \
+                 engine's host name {}; restrict the project's services with 'keyhole service \
+                 update SERVICE --constraint-add node.hostname==NAME'",
                 facts.machine.name
-            )));
+            ))),
         }
     }
 

@@ -15,10 +15,8 @@ struct Keyhole {
 
 impl Keyhole {
     fn new(level: u32) -> Self {
-        let mut keyhole = Self {
-            facts: ClusterFacts { level, knows_origins: true, ..ClusterFacts::default() },
-            warnings: Vec::new(),
-        };
+        let mut keyhole =
+            Self { facts: ClusterFacts { level, ..ClusterFacts::default() }, warnings: Vec::new() };
         keyhole.on("a");
         keyhole
     }
@@ -157,7 +155,7 @@ fn shop(secrets: &[&str], stage: ContainerStage) -> DockerRequest {
         name: (*name).to_owned(),
         labels: [].into(),
         access: PRIVATE,
-        kind: SecretKind::Value { is_empty: false },
+        kind: SecretKind::Value,
         trigger: UpdateTrigger::Deploy,
     };
     let file = |name: &&str| WantedFile {
@@ -276,29 +274,27 @@ fn a_service_of_another_owner_is_refused_before_any_change() {
 
 #[test]
 fn where_tasks_cannot_keep_their_grants_old_files_stay_until_the_containers_are_replaced() {
-    let mut podman = Keyhole::new(2);
-    podman.facts.machine.shares_tasks = true;
-    for mut keyhole in [Keyhole::new(1), podman] {
-        keyhole.run(&up(&["old"]));
-        keyhole.run(&shop(&["new"], ContainerStage::Undecided));
-        assert_eq!(keyhole.grants(), ["old=old 999 600"]);
-        for _ in 0..2 {
-            keyhole.run(&shop(&["new"], ContainerStage::Replacing));
-            assert_eq!(keyhole.grants(), ["new=new 999 600", "old=old 999 600"]);
-        }
-        let steps = keyhole.run(&up(&["new"]));
-        assert!(
-            matches!(steps.last(), Some(PlanStep::UpdateService(request)) if !request.keep_running)
-        );
-        assert_eq!(keyhole.grants(), ["new=new 999 600"]);
+    let mut keyhole = Keyhole::new(2);
+    keyhole.facts.machine.shares_tasks = true;
+    keyhole.run(&up(&["old"]));
+    keyhole.run(&shop(&["new"], ContainerStage::Undecided));
+    assert_eq!(keyhole.grants(), ["old=old 999 600"]);
+    for _ in 0..2 {
+        keyhole.run(&shop(&["new"], ContainerStage::Replacing));
+        assert_eq!(keyhole.grants(), ["new=new 999 600", "old=old 999 600"]);
     }
+    let steps = keyhole.run(&up(&["new"]));
+    assert!(
+        matches!(steps.last(), Some(PlanStep::UpdateService(request)) if !request.keep_running)
+    );
+    assert_eq!(keyhole.grants(), ["new=new 999 600"]);
 }
 
 #[test]
-fn an_older_manager_is_never_asked_to_compare_a_value() {
-    let mut keyhole = Keyhole::new(0);
-    keyhole.facts.knows_origins = false;
+fn an_operator_who_may_only_read_never_compares_a_value() {
+    let mut keyhole = Keyhole::new(2);
     keyhole.run(&up(&["pw"]));
+    keyhole.facts.is_read_only = true;
     for trigger in [UpdateTrigger::OneOff, UpdateTrigger::Start] {
         let mut request = up(&["pw"]);
         request.secrets[0].trigger = trigger;

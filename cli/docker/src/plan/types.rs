@@ -3,7 +3,6 @@
 use std::collections::BTreeMap;
 
 pub(crate) use keyhole_domain::PROJECT_LABEL;
-use keyhole_domain::min_level;
 use keyhole_proto::v1;
 
 use crate::record::{FileAccess, ServiceRecord};
@@ -47,9 +46,7 @@ pub(crate) struct WantedSecret {
 /// What the request supplies for a secret.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(crate) enum SecretKind {
-    Value {
-        is_empty: bool,
-    },
+    Value,
     /// The text of a template. `inputs` has Docker's name for each secret that the text names.
     Template {
         inputs: BTreeMap<String, String>,
@@ -112,8 +109,6 @@ pub(crate) struct EngineMachine {
 #[derive(Debug, Clone, Default, PartialEq)]
 pub(crate) struct ClusterFacts {
     pub(crate) level: u32,
-    /// Whether the manager can tell that a file has changed.
-    pub(crate) knows_origins: bool,
     /// Whether the operator may only read.
     pub(crate) is_read_only: bool,
     pub(crate) machine: EngineMachine,
@@ -125,7 +120,7 @@ pub(crate) struct ClusterFacts {
 impl ClusterFacts {
     /// Whether running containers can keep their grants while the service gets others.
     pub(crate) fn can_retain(&self) -> bool {
-        self.level >= min_level::RETAINED_GRANTS && !self.machine.shares_tasks
+        !self.machine.shares_tasks
     }
 }
 

@@ -3,7 +3,7 @@
 use keyhole_client::manager::ManagerClient;
 use keyhole_client::seal::SealPurpose;
 use keyhole_client::secrets::{item_values, seal};
-use keyhole_domain::{SectionName, min_level};
+use keyhole_domain::SectionName;
 use keyhole_proto::v1;
 use keyhole_proto::v1::follow_store_request::{Step, Write, WriteAll};
 use keyhole_rotator::config::StoreSection;
@@ -21,27 +21,13 @@ use super::cluster::{REPORT_INTERVAL, RotatorClient};
 use crate::commands::manager::sandbox::is_unsandboxed;
 
 async fn send(manager: &mut ManagerClient, step: Step) -> Result<v1::FollowStoreReply, Status> {
-    match manager.api.follow_store(v1::FollowStoreRequest { step: Some(step) }).await {
-        Err(status) if status.code() == Code::Unimplemented => Err(Status::unavailable(
-            "this manager is older than 0.3 and does not support external stores; upgrade the \
-             managers",
-        )),
-        response => Ok(response?.into_inner()),
-    }
+    Ok(manager.api.follow_store(v1::FollowStoreRequest { step: Some(step) }).await?.into_inner())
 }
 
 impl StoreManagers for RotatorClient {
     async fn known_items(&self, section: &SectionName) -> Result<Vec<v1::KnownItem>, ManagerError> {
         self.call(async |manager| Ok(send(manager, Step::Known(section.to_string())).await?.known))
             .await
-    }
-
-    async fn can_batch(&self) -> Result<bool, ManagerError> {
-        self.call(async |manager| {
-            let recipient = manager.seal_recipient().await.map_err(unavailable)?;
-            Ok(recipient.level >= min_level::BATCHED_STORE_WRITES)
-        })
-        .await
     }
 
     async fn write_items(
@@ -56,13 +42,7 @@ impl StoreManagers for RotatorClient {
                 write.fields =
                     seal(&recipient, SealPurpose::Apply, item_values(item)).map_err(unavailable)?;
             }
-            // A manager of 0.3 knows only `Step::Write`.
-            let step = if recipient.level < min_level::BATCHED_STORE_WRITES && writes.len() == 1 {
-                Step::Write(writes.remove(0))
-            } else {
-                Step::WriteAll(WriteAll { items: writes })
-            };
-            match send(manager, step).await {
+            match send(manager, Step::WriteAll(WriteAll { items: writes })).await {
                 Err(status) if status.code() == Code::Aborted => Ok(None),
                 response => response.map(Some),
             }

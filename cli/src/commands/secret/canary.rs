@@ -76,8 +76,8 @@ impl CanaryOptions {
         if !self.is_enabled() {
             return Ok(None);
         }
-        // An older manager would give the value to all tasks.
-        manager.require_level(min_level::CANARIES, "--canary").await?;
+        // Below this level, nobody judges a canary's health.
+        manager.require_level(min_level::ROLLOUTS, "--canary").await?;
         Ok(Some(v1::TrialRequest { tasks: self.canary_task.clone() }))
     }
 

@@ -15,7 +15,7 @@ use keyhole_terminal::failure::Failure;
 use tokio::time::{Instant, sleep};
 use tonic::{Code, Status};
 
-use super::{advice, readers, survival};
+use super::{advice, readers};
 
 const POLL_INTERVAL: Duration = Duration::from_millis(500);
 /// How long the managers may be unavailable, as during an election.
@@ -33,8 +33,8 @@ struct PollResult {
     is_use_certain: bool,
     /// The programs that have yet to be notified or watched.
     unproven: Vec<String>,
-    /// The restarted programs without a successor, on nodes without rollouts.
-    missing: Vec<String>,
+    /// The services whose health the cluster cannot judge.
+    unknown: Vec<String>,
     /// The rollouts that are under way.
     pending: Vec<String>,
     failures: Vec<String>,
@@ -83,14 +83,11 @@ pub(super) async fn run(
             result.pending.push("a node has not reported the health of its tasks yet".to_owned());
         }
 
-        let limit = match timeout {
-            None if is_clear && result.pending.is_empty() => Some(survival::SUCCESSOR_TIMEOUT),
-            timeout => timeout,
-        };
         let grace = if result.users.is_empty() { GRACE_PERIOD } else { Duration::ZERO };
-        let timed_out = limit.is_some_and(|limit| started.elapsed() >= limit.saturating_add(grace));
+        let timed_out =
+            timeout.is_some_and(|limit| started.elapsed() >= limit.saturating_add(grace));
         match result.progress() {
-            Some(line) if result.failures.is_empty() && !timed_out => {
+            Some(line) if result.failures.is_empty() && result.unknown.is_empty() && !timed_out => {
                 console.waiting(&line, started.elapsed())
             }
             _ => {
@@ -169,9 +166,15 @@ impl PollResult {
             status.tasks.iter().any(|file| readers::uses_old(file, status.current) == Verdict::Yes);
         self.evidence.extend(prefixed(vec![readers::evidence(status)]));
         self.evidence.extend(prefixed(readers::idle_holders(status)));
-        self.unproven.extend(prefixed(survival::unproven(status)));
-        self.missing.extend(prefixed(survival::without_successor(status)));
-        self.failures.extend(prefixed(survival::crashes(status)));
+        self.unproven.extend(prefixed(unproven(status)));
+        // `Phase::Unknown` covers only running tasks, and a manager of 0.4 never answers it.
+        if let Some(exit) = status.ends.iter().find(|exit| !exit.is_in_rollout) {
+            self.unknown.push(format!(
+                "{name}: a program of {} has exited, and its node or the cluster level is too old \
+                 to judge that",
+                exit.service
+            ));
+        }
         if status.previous != 0 {
             self.previous.push((name.clone(), status.previous));
         }
@@ -189,6 +192,7 @@ impl PollResult {
             Phase::Healthy if rollout.summary.is_none() => {}
             Phase::Healthy => self.evidence.push(describe_rollout(rollout)),
             Phase::Waiting => self.pending.push(describe_rollout(rollout)),
+            Phase::Unknown => self.unknown.push(describe_rollout(rollout)),
             Phase::Failed | Phase::Held => self.failures.push(describe_rollout(rollout)),
         }
         for line in &rollout.advice {
@@ -203,22 +207,16 @@ impl PollResult {
         if let Some(rollout) = self.pending.first() {
             return Some(rollout.clone());
         }
-        let awaited: Vec<&String> =
-            self.users.keys().chain(&self.unproven).chain(&self.missing).collect();
+        let awaited: Vec<&String> = self.users.keys().chain(&self.unproven).collect();
         Some(format!("{} left, such as {}", awaited.len(), awaited.first()?))
     }
 
     fn outcome(self, console: &mut Console) -> Result<(), Failure> {
         self.warnings.iter().take(MAX_LINES).for_each(|warning| console.warn(warning));
-        let rollback_advice = if self.rollout_advice.is_empty() {
-            // Without rollouts, the cluster may be below level 3, where a rollback takes one secret.
-            self.previous
-                .chunks(1)
-                .map(|target| format!("to roll back: {}", rollback_command(target)))
-                .collect()
-        } else {
-            self.rollout_advice
-        };
+        let mut rollback_advice = self.rollout_advice;
+        if rollback_advice.is_empty() && !self.previous.is_empty() {
+            rollback_advice.push(format!("to roll back: {}", rollback_command(&self.previous)));
+        }
         let users: Vec<String> = self
             .users
             .iter()
@@ -226,6 +224,8 @@ impl PollResult {
             .collect();
         let (reason, lines, advice) = if !self.failures.is_empty() {
             ("it does not work", self.failures, rollback_advice)
+        } else if !self.unknown.is_empty() {
+            ("its outcome is unknown", [self.unknown, users].concat(), rollback_advice)
         } else if !users.is_empty() && !self.is_use_certain {
             let advice = vec!["to find the cause: keyhole status".to_owned()];
             ("old versions may still be in use", [self.pending, users].concat(), advice)
@@ -236,8 +236,6 @@ impl PollResult {
                 [self.reload_advice, rollback_advice].concat()
             };
             ("old versions are still in use", [self.pending, users].concat(), advice)
-        } else if !self.missing.is_empty() {
-            ("restarted programs have not come back", self.missing, rollback_advice)
         } else if !self.pending.is_empty() || !self.unproven.is_empty() {
             ("its outcome is unknown", [self.pending, self.unproven].concat(), rollback_advice)
         } else {
@@ -248,6 +246,22 @@ impl PollResult {
             .with_details(truncate_lines(lines))
             .with_details(truncate_lines(advice)))
     }
+}
+
+/// The tasks that are still watched for a crash, and the nodes that could not report one.
+fn unproven(secret: &v1::SecretDelivery) -> Vec<String> {
+    let mut lines = Vec::new();
+    for task in &secret.tasks {
+        if task.reads.as_ref().is_some_and(|reads| reads.trial() == v1::Trial::OfOldProcess) {
+            let v1::TaskDelivery { service, hostname, .. } = task;
+            lines
+                .push(format!("{service} on {hostname}, which is still being watched for a crash"));
+        }
+    }
+    for node in &secret.silent {
+        lines.push(format!("{node}, which has not reported why a task exited"));
+    }
+    lines
 }
 
 pub(super) fn describe_rollout(rollout: &v1::RolloutInfo) -> String {

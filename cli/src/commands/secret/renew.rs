@@ -318,16 +318,19 @@ impl RotationWatch {
                     console.warn(&format!("{}: {warning}", rollout.service));
                 }
             }
-            if let Some(failed) =
-                secret_rollouts.into_iter().find(|rollout| rollout.phase() == Phase::Failed)
-            {
+            for rollout in secret_rollouts {
+                let verdict = match rollout.phase() {
+                    Phase::Failed => "does not work",
+                    Phase::Unknown => "is not known to work",
+                    _ => continue,
+                };
                 let reason = format!(
-                    "version {} of {name} does not work, so the old credential stays valid",
+                    "version {} of {name} {verdict}, so the old credential stays valid",
                     rotation.current
                 );
                 return Err(Failure::new(reason)
-                    .with_details([describe_rollout(&failed)])
-                    .with_details(failed.advice));
+                    .with_details([describe_rollout(&rollout)])
+                    .with_details(rollout.advice));
             }
         }
         Ok(())

@@ -160,7 +160,6 @@ impl ServiceCreateArgs {
         if request.update.is_some() {
             manager.require_level(min_level::ROLLOUTS, UPDATE_OPTIONS).await?;
         }
-        let has_reads = has_reads(&request.grants);
         let created = manager
             .api
             .create_service(request)
@@ -169,7 +168,7 @@ impl ServiceCreateArgs {
             .into_inner();
         print_warnings(console, &created);
         console.line(&created.id)?;
-        if has_reads { verify_reads_stored(&mut manager, &created).await } else { Ok(()) }
+        Ok(())
     }
 }
 
@@ -247,7 +246,6 @@ impl ServiceUpdateArgs {
         }
         keep_file_settings(&mut manager, &self.secret_add, &mut request).await?;
 
-        let has_reads = has_reads(&request.secret_add);
         let changed = manager
             .api
             .update_service(request)
@@ -256,9 +254,6 @@ impl ServiceUpdateArgs {
             .into_inner();
         print_warnings(console, &changed);
         console.line(&changed.name)?;
-        if has_reads {
-            verify_reads_stored(&mut manager, &changed).await?;
-        }
         self.wait
             .run_for_services(&mut manager, console, changed.revision, vec![changed.name])
             .await
@@ -295,7 +290,7 @@ async fn fetch_service(
         .into_inner())
 }
 
-/// Checks that the cluster supports `--pods` and `field=`, if they are used.
+/// Checks that the cluster supports `--pods`, `field=` and `reads=`, if they are used.
 /// A manager before 0.3 would silently ignore these options, and grant more than intended.
 async fn require_level(
     manager: &mut ManagerClient,
@@ -307,6 +302,9 @@ async fn require_level(
     }
     if grants.iter().any(|grant| grant.field.is_some()) {
         manager.require_level(min_level::FIELD_GRANTS, "field=").await?;
+    }
+    if grants.iter().any(|grant| !grant.reads.is_empty()) {
+        manager.require_level(min_level::FIELD_GRANTS, "reads=").await?;
     }
     Ok(())
 }
@@ -345,25 +343,6 @@ fn is_same_file(grant: &v1::GrantInfo, added: &v1::GrantInput) -> bool {
         None => grant.secret_name == added.source,
     };
     has_source && grant.target == added.target
-}
-
-fn has_reads(grants: &[v1::GrantInput]) -> bool {
-    grants.iter().any(|grant| !grant.reads.is_empty())
-}
-
-/// Returns an error if `reads=` was not stored. A manager before 0.3 silently ignores it.
-async fn verify_reads_stored(
-    manager: &mut ManagerClient,
-    changed: &v1::ServiceChanged,
-) -> Result<(), Failure> {
-    let service = manager.api.inspect_service(object_request(&changed.id)).await?.into_inner();
-    if service.spec.unwrap_or_default().grants.iter().any(|grant| !grant.reads.is_empty()) {
-        return Ok(());
-    }
-    Err(Failure::new(
-        "the change was saved without reads=, because this manager is older than 0.3; upgrade the \
-         managers, and set it again",
-    ))
 }
 
 fn print_warnings(console: &mut Console, changed: &v1::ServiceChanged) {

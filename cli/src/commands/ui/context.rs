@@ -106,11 +106,8 @@ impl PageContext<'_> {
         if secrets.is_empty() || self.try_defer() {
             return Ok(Vec::new());
         }
-        match self.manager.api.secret_statuses(v1::SecretStatusesRequest { secrets }).await {
-            // Managers before 0.4 lack this call.
-            Err(status) if status.code() == Code::Unimplemented => Ok(Vec::new()),
-            response => Ok(response?.into_inner().deliveries),
-        }
+        let request = v1::SecretStatusesRequest { secrets };
+        Ok(self.manager.api.secret_statuses(request).await?.into_inner().deliveries)
     }
 
     /// Never deferred, because the page must not advise a reload after a failed rollout.
@@ -140,10 +137,6 @@ impl PageContext<'_> {
         request: v1::RolloutStatusRequest,
     ) -> Result<Vec<v1::RolloutInfo>, Failure> {
         let request = v1::RolloutStatusRequest { with_replicas: true, ..request };
-        match self.manager.api.rollout_status(request).await {
-            // Managers before 0.4 know no rollouts.
-            Err(status) if status.code() == Code::Unimplemented => Ok(Vec::new()),
-            response => Ok(response?.into_inner().rollouts),
-        }
+        Ok(self.manager.api.rollout_status(request).await?.into_inner().rollouts)
     }
 }

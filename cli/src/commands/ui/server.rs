@@ -285,7 +285,9 @@ fn error_page(failure: &Failure) -> Page {
             "Permission denied",
             "The web UI has the role and scope of the context that started it.",
         ),
-        Some(Code::Unimplemented) => ("This manager is too old", "Upgrade the managers to 0.3."),
+        Some(Code::Unimplemented) => {
+            ("This manager is too old", "Upgrade the managers to 0.4 or later.")
+        }
         Some(Code::NotFound | Code::InvalidArgument) => {
             ("Not found", "It may have been removed, or be outside your scope.")
         }

@@ -3,8 +3,10 @@
 
 use std::collections::BTreeSet;
 
+use keyhole_domain::PREVIOUS_LEVEL;
 use keyhole_proto::v1;
 use keyhole_state::{Cluster, Health, ShredProgress, State};
+use keyhole_wire::format;
 use tonic::Status;
 
 use super::{audit_heads, managers};
@@ -57,6 +59,7 @@ fn health(
     if !has_lost_quorum && !managers.iter().any(|manager| manager.leader) {
         let no_leader = "no leader: nothing can be changed, but running tasks keep their secrets";
         let mut problems = vec![no_leader.to_owned()];
+        problems.extend(old_manager(managers, sessions));
         problems.extend(slow_disks(sessions));
         return problems.join("; ");
     }
@@ -87,6 +90,15 @@ fn health(
     if problems.is_empty() { "ok".to_owned() } else { problems.join("; ") }
 }
 
+fn old_manager(managers: &[v1::ManagerInfo], sessions: &ClusterSessions) -> Option<String> {
+    let member = managers
+        .iter()
+        .map(|manager| manager.member)
+        .find(|member| sessions.level(*member).is_some_and(|level| level < PREVIOUS_LEVEL))?;
+    let reason = format::unsupported_peer(sessions.version(member)?);
+    Some(format!("manager {member} is too old: {reason}"))
+}
+
 fn slow_disks(sessions: &ClusterSessions) -> impl Iterator<Item = String> {
     sessions
         .slow_disks()
@@ -98,7 +110,8 @@ fn manager_problems(
     sessions: &ClusterSessions,
     lagging: &[u64],
 ) -> Vec<String> {
-    let mut problems = Vec::from_iter(slow_disks(sessions));
+    let mut problems = Vec::from_iter(old_manager(managers, sessions));
+    problems.extend(slow_disks(sessions));
     for member in lagging {
         problems.push(format!(
             "manager {member} is missing the latest changes; it may still be catching up"

@@ -2,15 +2,15 @@
 
 use std::collections::BTreeSet;
 
-use keyhole_domain::{NodeId, SecretId, Timestamp, ValueKey, Verdict, Version};
+use keyhole_domain::{NodeId, SecretId, Timestamp, ValueKey, Version, min_level};
 use keyhole_evidence::{HolderCheck, revoked_secrets};
 use keyhole_proto::v1;
 use keyhole_state::problems::{
     ClusterFacts, EXPIRY_WARNING_NANOS, ManagerFacts, NodePollResult, OldVersionUse, Outage,
-    Problem, ProblemFacts, ProblemKind, ProgramExit, RefusedStart, RotatorFacts, SectionFacts,
-    StoppedRestart, TaskWithoutFiles, UnknownVersionUse, problems,
+    Problem, ProblemFacts, ProblemKind, RefusedStart, RotatorFacts, SectionFacts, TaskWithoutFiles,
+    UnknownVersionUse, problems,
 };
-use keyhole_state::{LookupIntent, Scope, ScopedState, Secret, State};
+use keyhole_state::{Scope, ScopedState, Secret, State};
 use tonic::Status;
 
 use super::cluster_info::{self, is_writable};
@@ -178,14 +178,17 @@ fn classify_answer(
     sessions: &ClusterSessions,
     answers: &NodeAnswers,
 ) -> NodePollResult {
+    let session = sessions.view(node);
     match answers.get(node) {
+        _ if session.connected && session.peer.level < min_level::ROLLOUTS => {
+            NodePollResult::TooOld
+        }
         Some(answer) if answer.lost.is_some_and(|lost| lost.is_recent) => {
             NodePollResult::LostRecords
         }
         Some(answer) if answer.complete => NodePollResult::Complete,
-        Some(answer) if answer.reads.iter().any(|reads| reads.checked) => NodePollResult::Truncated,
-        Some(_) => NodePollResult::TooOld,
-        None if sessions.view(node).connected => NodePollResult::TimedOut,
+        Some(_) => NodePollResult::Truncated,
+        None if session.connected => NodePollResult::TimedOut,
         None => {
             let since = Timestamp(sessions.offline_duration(node).map_or(0, clock::nanos_ago));
             NodePollResult::Offline(Outage { since })
@@ -274,11 +277,6 @@ fn add_answers(state: &State, answers: &NodeAnswers, facts: &mut ProblemFacts) {
         }));
         let unknown = answer.unknown_services.iter().filter_map(|name| name.parse().ok());
         facts.unknown_services.extend(unknown.map(|service| RefusedStart { node, service }));
-        facts.restarts.extend(answer.restarts.iter().map(|restart| StoppedRestart {
-            node,
-            service: restart.service.clone(),
-            reason: restart.why.clone(),
-        }));
         for (secret, holder) in node_reports::reported_holders(state, node, answer) {
             if !HolderCheck::Status.is_blocked_by(&holder.reason) {
                 continue;
@@ -296,26 +294,7 @@ fn add_answers(state: &State, answers: &NodeAnswers, facts: &mut ProblemFacts) {
                 }
             }
         }
-        facts.exits.extend(
-            node_reports::exits_on_current_versions(state, node, answer)
-                .filter(|exit| !exit.is_in_rollout)
-                .filter_map(|exit| exit_facts(state, &exit)),
-        );
     }
-}
-
-fn exit_facts(state: &State, exit: &v1::ProgramEnd) -> Option<ProgramExit> {
-    Some(ProgramExit {
-        service: state.find_service(&exit.service, LookupIntent::Grant).ok()?.id,
-        secret: state.cause_of(exit.secret.parse().ok()?),
-        has_failed: match exit.status {
-            Some(0) => Verdict::No,
-            Some(_) => Verdict::Yes,
-            None => Verdict::Unknown,
-        },
-        ran_before: exit.ran_before,
-        is_restart: exit.restart,
-    })
 }
 
 fn rotator_facts(report: &v1::WatchedSecret) -> RotatorFacts {

@@ -6,11 +6,11 @@
 use std::cmp::Reverse;
 use std::collections::BTreeSet;
 
-use keyhole_domain::{SecretId, ServiceId};
+use keyhole_domain::{SecretId, ServiceId, min_level};
 use keyhole_evidence::rollout::{Phase, ReplicaState, Report, replica_statuses};
 use keyhole_proto::v1::{self, replica_info, rollout_info};
 use keyhole_state::problems::Problem;
-use keyhole_state::{FindingKind, LookupIntent, Rollout, Scope, ScopedState, State};
+use keyhole_state::{FindingKind, LookupIntent, Rollout, Scope, ScopedState, Service, State};
 use tonic::Status;
 
 use super::OperatorAction;
@@ -59,20 +59,27 @@ fn rollout_or_idle(state: &State, service: ServiceId) -> Option<Rollout> {
         return Some(rollout.clone());
     }
     let running = state.tasks_of_service(service).filter(|task| task.end.is_none());
-    (running.count() <= MAX_IDLE_TASKS).then(|| Rollout::idle(service))
+    let is_cheap = running.count() <= MAX_IDLE_TASKS || state.level() < min_level::ROLLOUTS;
+    is_cheap.then(|| Rollout::idle(service))
 }
 
 fn affected_services(state: &State, carriers: &BTreeSet<SecretId>) -> Vec<ServiceId> {
+    if state.level() < min_level::ROLLOUTS {
+        return carriers.iter().flat_map(|id| state.users_of(*id)).map(|user| user.id).collect();
+    }
     let affected =
         state.rollouts().values().filter(|rollout| !rollout.secrets.is_disjoint(carriers));
     affected.map(|rollout| rollout.service).collect()
 }
 
-/// Whether a rollout restarts tasks for this secret or its results.
+/// Whether tasks are to be restarted for this secret or its results.
 pub(super) fn causes_restarts(state: &State, secret: SecretId) -> bool {
     let mut services =
         state.secret_and_results(secret).flat_map(|carrier| state.users_of(carrier.id));
-    services.any(|service| service.spec.is_paced() && state.rollouts().contains_key(&service.id))
+    services.any(|service| {
+        service.spec.is_paced()
+            && (state.rollouts().contains_key(&service.id) || state.level() < min_level::ROLLOUTS)
+    })
 }
 
 /// Whether all services that have got a new version of the secret are known to be healthy.
@@ -98,6 +105,9 @@ fn info(scoped: ScopedState<'_>, observed: &ObservedRollout) -> Option<v1::Rollo
     let state = scoped.state;
     let service = state.services().get(&observed.rollout.service)?;
     if observed.rollout.is_idle() {
+        if let Some(unknown) = unknown_health(scoped, service) {
+            return Some(unknown);
+        }
         return Some(v1::RolloutInfo {
             service: scoped.service(service.id)?.name.to_string(),
             phase: rollout_info::Phase::Idle.into(),
@@ -106,6 +116,9 @@ fn info(scoped: ScopedState<'_>, observed: &ObservedRollout) -> Option<v1::Rollo
     }
     let report = Report::new(scoped, service, &observed.rollout, &observed.observation);
     let (phase, changed_half) = match report.assessment.phase {
+        Phase::Healthy if state.rollout_gap(service.id).is_some() => {
+            return unknown_health(scoped, service);
+        }
         Phase::Healthy => (rollout_info::Phase::Healthy, None),
         Phase::Waiting(_) | Phase::Unanswered(_) => (rollout_info::Phase::Waiting, None),
         Phase::Failed(_) => (rollout_info::Phase::Failed, None),
@@ -121,9 +134,7 @@ fn info(scoped: ScopedState<'_>, observed: &ObservedRollout) -> Option<v1::Rollo
     if scoped.service(service.id).is_none() {
         return (phase != rollout_info::Phase::Healthy).then_some(info);
     }
-    let canaries = state
-        .tasks_of_service(service.id)
-        .filter(|task| state.is_canary(task) && state.supports_rollouts(task.node));
+    let canaries = state.tasks_of_service(service.id).filter(|task| state.is_canary(task));
     let doubts = canaries.filter_map(|task| {
         let (kind, text) = report.canary_finding(task)?;
         Some((
@@ -136,12 +147,30 @@ fn info(scoped: ScopedState<'_>, observed: &ObservedRollout) -> Option<v1::Rollo
         summary: report.summary(),
         advice: report.advice(),
         notes: report.notes(),
-        restart_warning: report.restart_warning(),
+        restart_warning: report
+            .restart_warning()
+            .or_else(|| unknown_health(scoped, service)?.restart_warning),
         silent_node: report.silent_node(),
         canary_doubts: doubts.collect(),
         is_paused: report.assessment.progress.pause.is_some(),
         ..info
     })
+}
+
+/// The answer for a service with tasks that no rollout can judge. `None` if it has no such task.
+fn unknown_health(scoped: ScopedState<'_>, service: &Service) -> Option<v1::RolloutInfo> {
+    let cause = scoped.state.rollout_gap(service.id)?;
+    let mut info =
+        v1::RolloutInfo { phase: rollout_info::Phase::Unknown.into(), ..Default::default() };
+    if scoped.service(service.id).is_some() {
+        info.service = service.name.to_string();
+        info.summary = Some(format!("its health is unknown, because {cause}"));
+        info.advice = vec!["to see what to upgrade: keyhole status".to_owned()];
+        if service.spec.is_paced() {
+            info.restart_warning = Some(format!("restarts are suspended, because {cause}"));
+        }
+    }
+    Some(info)
 }
 
 fn info_with_replicas(

@@ -135,15 +135,8 @@ pub(super) async fn step(
         Step::End(request) => {
             revoke(manager, by, existing_or_new_id(manager, by, &name)?, request).await
         }
-        Step::Ended(Ended { version, evidence, mut warnings }) => {
+        Step::Ended(Ended { version, evidence, warnings }) => {
             let version = parse_version(version)?;
-            if !warnings.is_empty()
-                && manager.view(by, State::level) < min_level::CREDENTIAL_WARNINGS
-            {
-                // A waiting operator sees the problem until the rotator clears it.
-                let problem = std::mem::take(&mut warnings).join("; ");
-                propose_step(manager, by, &name, SourceStep::Failed { problem }).await?;
-            }
             propose_step(manager, by, &name, SourceStep::Ended { version, evidence, warnings })
                 .await?;
             Ok(v1::RotateAtSourceReply::default())
@@ -208,6 +201,10 @@ async fn revoke(
     id: SecretId,
     End { version, now: is_immediate, only_ask, unused }: End,
 ) -> Reply<v1::RotateAtSourceReply> {
+    if !is_immediate && manager.view(by, State::level) < min_level::ROLLOUTS {
+        let needed_by = "the health of services is unknown below cluster level 3".to_owned();
+        return Ok(v1::RotateAtSourceReply { needed_by, ..Default::default() });
+    }
     if version == 0 && only_ask {
         return Ok(usage(manager, by, id, None).await);
     }

@@ -29,10 +29,10 @@ pub(super) async fn sync_step(
     by: &By,
     request: v1::FollowStoreRequest,
 ) -> Reply<v1::FollowStoreReply> {
-    if manager.view(by, State::level) < min_level::EXTERNAL_STORES {
+    if manager.view(by, State::level) < min_level::BATCHED_SYNCS {
         return Err(rejected(&Rejection::NeedsLevel {
-            what: "an external store".to_owned(),
-            level: min_level::EXTERNAL_STORES,
+            what: "a sync from an external store".to_owned(),
+            level: min_level::BATCHED_SYNCS,
         }));
     }
     let mut reply = v1::FollowStoreReply::default();

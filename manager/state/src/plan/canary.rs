@@ -41,7 +41,7 @@ impl Candidates {
         match ranked.max() {
             Some((_, task)) => Ok(task),
             None => Err(refusal(&format!(
-                "no task of {name} is on a connected node with Keyhole 0.3 or later; see 'keyhole \
+                "no task of {name} is on a connected node with Keyhole 0.4 or later; see 'keyhole \
                  service ps {name}'"
             ))),
         }
@@ -64,12 +64,7 @@ pub fn candidates(
         let candidates = services
             .entry(service.id)
             .or_insert_with(|| Candidates { service: service.name.clone(), tasks: Vec::new() });
-        let is_new_enough = scoped
-            .state
-            .nodes()
-            .get(&task.node)
-            .is_some_and(|node| node.level >= min_level::CANARIES);
-        if is_new_enough && candidates.tasks.len() < MAX_CANDIDATES {
+        if scoped.state.supports_rollouts(task.node) && candidates.tasks.len() < MAX_CANDIDATES {
             candidates.tasks.push((task.id, task.node));
         }
     }
@@ -194,7 +189,7 @@ mod tests {
         let (mut cluster, [db]) = TestCluster::with_secrets(["db"]);
         let web = cluster.create_service("web", &[grant("db")]);
         assert!(candidates(cluster.unscoped(), &[db].into()).is_err());
-        let [_, first, second] = [1, 2, 3].map(|level| cluster.start_task(web, level));
+        let [_, first, second] = [2, 3, 4].map(|level| cluster.start_task(web, level));
         let services = candidates(cluster.unscoped(), &[db].into()).unwrap();
         assert_eq!(services[0].tasks.len(), 2);
         for reader in [first, second] {

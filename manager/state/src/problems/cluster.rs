@@ -1,5 +1,7 @@
 //! Cluster-wide problems: quorum, managers, certificates, backups and the quota.
 
+use keyhole_domain::{NEWEST_LEVEL, PREVIOUS_LEVEL, first_release, min_level};
+
 use super::{
     ClusterFacts, Collector, DAY_NANOS, EXPIRY_WARNING_NANOS, HOUR_NANOS, ManagerFacts, Outage,
     Problem, ProblemKind, SECOND_NANOS, short_duration,
@@ -34,6 +36,7 @@ impl Collector<'_> {
             return;
         }
         let Some(cluster) = self.visible.state.cluster() else { return };
+        self.check_level();
         self.check_store_keys(facts);
         self.check_rejoined_nodes(&cluster.forced_removals);
         self.check_certificates(facts);
@@ -41,6 +44,36 @@ impl Collector<'_> {
         self.check_backup(cluster);
         self.check_manager_token(cluster);
         self.check_quota(cluster);
+    }
+
+    fn check_level(&mut self) {
+        let state = self.visible.state;
+        if state.level() >= min_level::ROLLOUTS {
+            return;
+        }
+        let (cause, command) = match state.case_sensitive_placement() {
+            Some((service, node)) => (
+                format!(
+                    "the next level ignores the case of host names, which changes whether node {} \
+                     gets service {}; correct that service's constraints, or accept the change",
+                    node.hostname, service.name
+                ),
+                format!("keyhole cluster update --level {PREVIOUS_LEVEL}"),
+            ),
+            None => (
+                format!(
+                    "it moves to level {PREVIOUS_LEVEL} once all managers are reachable and run {}",
+                    first_release(NEWEST_LEVEL)
+                ),
+                "keyhole manager ls".to_owned(),
+            ),
+        };
+        let text = format!(
+            "restarts are suspended and the health of services is unknown, because the cluster is \
+             at level {}; {cause}",
+            state.level()
+        );
+        self.add(Problem::new(ProblemKind::Restart, "", text, command));
     }
 
     fn check_quorum(&mut self, facts: &ClusterFacts) {

@@ -4,8 +4,7 @@
 use std::collections::BTreeMap;
 
 use keyhole_domain::{
-    NodeId, SecretId, SecretName, SectionName, ServiceId, ServiceName, Timestamp, ValueKey,
-    Verdict, Version,
+    NodeId, SecretId, SecretName, SectionName, ServiceId, ServiceName, Timestamp, ValueKey, Version,
 };
 
 use super::Problem;
@@ -26,10 +25,6 @@ pub struct ProblemFacts {
     pub rollouts: Vec<Problem>,
     /// The recent starts whose services did not exist.
     pub unknown_services: Vec<RefusedStart>,
-    /// The services that nodes have not restarted.
-    pub restarts: Vec<StoppedRestart>,
-    /// Recent exits of programs that had just received a current version.
-    pub exits: Vec<ProgramExit>,
     /// The old versions that programs have.
     pub old_uses: Vec<OldVersionUse>,
     /// The programs whose version of a secret is unknown.
@@ -125,7 +120,7 @@ pub enum NodePollResult {
     LostRecords,
     /// The report was truncated at the size limit.
     Truncated,
-    /// The node runs a release before 0.3, which misses some processes.
+    /// The node runs a release before 0.4, which does not report the health of its tasks.
     TooOld,
     /// The node is connected, but timed out.
     TimedOut,
@@ -149,28 +144,6 @@ pub struct RefusedStart {
     pub node: NodeId,
     /// The name that it has asked for.
     pub service: ServiceName,
-}
-
-/// A node has not restarted tasks as their service asks.
-#[derive(Debug, Clone)]
-pub struct StoppedRestart {
-    pub node: NodeId,
-    /// The name or id of the service.
-    pub service: String,
-    pub reason: String,
-}
-
-/// A task's main process exited just after receiving a secret's current version.
-#[derive(Debug, Clone)]
-pub struct ProgramExit {
-    pub service: ServiceId,
-    pub secret: SecretId,
-    /// Whether the exit code was non-zero.
-    pub has_failed: Verdict,
-    /// Whether it ran before the rotation.
-    pub ran_before: bool,
-    /// Whether the service is configured to restart at each rotation.
-    pub is_restart: bool,
 }
 
 /// A program of a service has an old version.

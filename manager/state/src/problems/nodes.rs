@@ -56,8 +56,8 @@ impl Collector<'_> {
                     &format!("keyhole node ps {id}"),
                 ),
                 NodePollResult::TooOld => unknown(
-                    "runs a Keyhole release too old to report which versions its tasks use; \
-                     upgrade the node, then run on it",
+                    "runs a Keyhole release before 0.4, so its tasks are not restarted and their \
+                     health is unknown; upgrade the node, then run on it",
                     "keyhole node reload",
                 ),
             };

@@ -3,7 +3,7 @@
 use std::cmp::Reverse;
 use std::collections::{BTreeMap, BTreeSet};
 
-use keyhole_domain::{ServiceId, Timestamp, min_level, rollback_command};
+use keyhole_domain::{ServiceId, Timestamp, rollback_command};
 
 use super::{Collector, MINUTE_NANOS, Problem, ProblemKind, RefusedStart, short_duration};
 use crate::{LookupIntent, Mismatch, Task, TaskAdmission};
@@ -61,10 +61,8 @@ impl Collector<'_> {
     /// Lists the tasks that could not start. A refusal counts only while the same start would be
     /// refused again.
     pub(super) fn check_refused_starts(&mut self) {
-        if self.visible.state.level() >= min_level::REFUSED_STARTS {
-            self.check_rejected_tasks();
-            self.check_unknown_services();
-        }
+        self.check_rejected_tasks();
+        self.check_unknown_services();
     }
 
     fn check_rejected_tasks(&mut self) {

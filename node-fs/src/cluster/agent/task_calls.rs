@@ -111,11 +111,8 @@ impl PendingTaskCalls {
             Request::Token { task, token } => {
                 self.tokens.insert(task, token);
             }
-            Request::Restarting { service, task: Some(task) } => {
-                self.restarting.insert(service, task);
-            }
-            Request::Restarting { service, task: None } => {
-                self.restarting.remove(&service);
+            Request::Restarting(task) => {
+                self.restarting.insert(task.service.clone(), task);
             }
             Request::Claim { task, reply } => {
                 let mut request = claim_request(&task);

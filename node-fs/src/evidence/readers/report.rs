@@ -95,10 +95,7 @@ impl ReaderTracker {
         }
 
         match secret {
-            None => {
-                answer.without_files = without_files(&view, &tasks);
-                answer.restarts = self.restart_problems(&answer.reads, &tasks);
-            }
+            None => answer.without_files = without_files(&view, &tasks),
             Some(secret) => answer.service_reads = self.service_reads(secret, &view),
         }
         answer.lost = self.lost_records(&tasks);
@@ -138,36 +135,6 @@ impl ReaderTracker {
                 && self.service_reads.newest() <= Some(lost_at)
                 && !tasks.values().any(has_read_since),
         })
-    }
-
-    /// One reason for each service. A task whose restart was skipped counts while it is among
-    /// `outdated`.
-    fn restart_problems(
-        &self,
-        outdated: &[v1::SecretReads],
-        tasks: &LiveTasks,
-    ) -> Vec<v1::RestartTrouble> {
-        let mut reasons = BTreeMap::new();
-        let stopped = self.reload_history.stopped();
-        for reads in outdated {
-            if let Ok(id) = reads.task.parse()
-                && let Some(task) = tasks.get(&id)
-                && let Some(reason) = self.reload_history.skip_reason(task.id)
-            {
-                reasons.insert(task.service.clone(), format!("a task was not restarted: {reason}"));
-            }
-        }
-        for (service, reason) in stopped {
-            reasons.insert(service.to_string(), format!("the restarts have stopped: {reason}"));
-        }
-        reasons
-            .into_iter()
-            .take(MAX_WITHOUT_FILES)
-            .map(|(service, reason)| v1::RestartTrouble {
-                service,
-                why: reason.chars().take(MAX_REFUSAL_CHARS).collect(),
-            })
-            .collect()
     }
 
     fn service_reads(&self, secret: SecretId, view: &View) -> Vec<v1::ServiceRead> {

@@ -33,8 +33,8 @@ pub(super) enum ReloadError {
          signal:NAME"
     )]
     NoUnit,
-    #[error("systemctl {verb} {unit}: {reason}")]
-    Systemctl { verb: &'static str, unit: String, reason: String },
+    #[error("systemctl reload {unit}: {reason}")]
+    Systemctl { unit: String, reason: String },
 }
 
 /// The main processes of a task: usually one, but a volume may be in several containers.
@@ -89,36 +89,10 @@ pub(super) fn signal(
 /// Asks systemd to reload the unit of a task. Returns the unit's name. Does not wait for the unit,
 /// which may read its secrets while it reloads.
 pub(super) fn reload_unit(root: &CgroupRoot, task: &Task) -> Result<String, ReloadError> {
-    enqueue_unit_job("reload", unit_of(root, task).ok_or(ReloadError::NoUnit)?)
-}
-
-/// What restarts a program.
-#[derive(Debug)]
-pub(super) enum RestartMethod {
-    Unit(String),
-    Container,
-}
-
-/// Returns how the task's program can be restarted, or `None` if nothing would restart it. A unit
-/// counts only if the task contains its main process: somebody may have typed `keyhole run` in a
-/// shell that belongs to `ssh.service`.
-pub(super) fn restart_method(root: &CgroupRoot, task: &Task) -> Option<RestartMethod> {
-    let Some(cgroup) = task.cgroup() else { return Some(RestartMethod::Container) };
-    match identify(&root.cgroup_of(&cgroup.path).ok()?).ok()?? {
-        Runtime::Unit { name } => main_pid_among(&name, &MemberSearch::default().members(task))
-            .map(|_| RestartMethod::Unit(name)),
-        Runtime::Docker { .. } | Runtime::Podman { .. } | Runtime::Pod { .. } if !cgroup.own => {
-            Some(RestartMethod::Container)
-        }
-        _ => None,
-    }
-}
-
-/// Runs `systemctl VERB` without waiting for the job, and returns the unit's name.
-pub(super) fn enqueue_unit_job(verb: &'static str, unit: String) -> Result<String, ReloadError> {
-    match systemctl(&[verb, "--no-block", "--", &unit]) {
+    let unit = unit_of(root, task).ok_or(ReloadError::NoUnit)?;
+    match systemctl(&["reload", "--no-block", "--", &unit]) {
         Ok(_) => Ok(unit),
-        Err(error) => Err(ReloadError::Systemctl { verb, unit, reason: error.to_string() }),
+        Err(error) => Err(ReloadError::Systemctl { unit, reason: error.to_string() }),
     }
 }
 
@@ -150,7 +124,7 @@ fn main_pid_among(unit: &str, members: &TaskMembers) -> Option<u32> {
     members.processes.contains_key(&pid).then_some(pid)
 }
 
-pub(super) fn is_runtime(process: &ProcessHandle) -> bool {
+fn is_runtime(process: &ProcessHandle) -> bool {
     process.program.starts_with(RUNTIME)
 }
 

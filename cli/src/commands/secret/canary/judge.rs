@@ -109,7 +109,7 @@ impl Judge {
             })
             .collect();
         for rollout in &rollouts {
-            if matches!(rollout.phase(), Phase::Failed | Phase::Held) {
+            if matches!(rollout.phase(), Phase::Failed | Phase::Held | Phase::Unknown) {
                 return Assessment::Failed(read_wait::describe_rollout(rollout));
             }
         }

@@ -1,11 +1,11 @@
 //! Compares the fields of one item with their secrets.
 
-use keyhole_domain::{SecretId, ValueKey, Version, min_level};
+use keyhole_domain::{SecretId, ValueKey, Version};
 use keyhole_proto::v1;
 use keyhole_proto::v1::follow_store_request::Write;
 use keyhole_secmem::SecretBytes;
 use keyhole_state::plan::store_sync::known_fields;
-use keyhole_state::{ItemSync, NewField, Rejection, RotateItem, State, StoreItem};
+use keyhole_state::{ItemSync, NewField, RotateItem, StoreItem};
 
 use super::{By, Reply, authorize_section};
 use crate::api::operator::expiries::ExpiringVersion;
@@ -15,7 +15,7 @@ use crate::api::operator::values::{EmptyValue, SealingKey, is_stored_as, open_se
 use crate::labels::expiry;
 use crate::manager::{Manager, entropy};
 use crate::seal::{InputOpener, InputPurpose};
-use crate::status::{invalid, rejected};
+use crate::status::invalid;
 
 /// What has to be written for an item.
 pub(super) struct ComparedItem {
@@ -29,18 +29,8 @@ pub(super) fn compare(
     request: &Write,
     warnings: &mut ValueWarnings,
 ) -> Reply<ComparedItem> {
-    let v1::StoreItem { section, store, mut address, name, stamp } =
+    let v1::StoreItem { section, store, address, name, stamp } =
         request.item.clone().unwrap_or_default();
-    if manager.view(by, State::level) < min_level::ITEM_ADDRESSES {
-        if name.is_empty() {
-            let what = "a sync of a single item".to_owned();
-            return Err(rejected(&Rejection::NeedsLevel {
-                what,
-                level: min_level::ITEM_ADDRESSES,
-            }));
-        }
-        address = None;
-    }
     let item = StoreItem { section: authorize_section(by, &section)?, store, address, name, stamp };
 
     let names = request.fields.iter().map(|field| field.secret.as_str());

@@ -1,0 +1,59 @@
+//! Raises an old cluster to the level of the previous release, once all managers run this release.
+//!
+//! Invariant: the raise never changes which nodes get a service.
+
+use std::collections::BTreeSet;
+use std::sync::Arc;
+use std::time::Duration;
+
+use keyhole_domain::{NEWEST_LEVEL, PREVIOUS_LEVEL};
+use keyhole_state::{Command, State};
+
+use crate::authz::{Authorized, OwnWork};
+use crate::manager::Manager;
+use crate::peer_reports::ClusterSessions;
+
+/// Restarts are suspended until the raise, so it should follow the last upgrade closely.
+const CHECK_INTERVAL: Duration = Duration::from_millis(250);
+
+pub(crate) async fn raise_old_level(manager: Arc<Manager>, by: Authorized<OwnWork>) {
+    let is_old = || manager.view(&by, State::level) < PREVIOUS_LEVEL;
+    if !is_old() {
+        return;
+    }
+    while is_old() {
+        if let Some(members) = upgraded_members(&manager, &by).await {
+            let command = Command::RaiseLevel { level: PREVIOUS_LEVEL, members };
+            match manager.propose(&by, command).await {
+                Ok(_) => tracing::info!(level = PREVIOUS_LEVEL, "raised the cluster level"),
+                Err(error) => tracing::debug!(?error, "cannot raise the cluster level yet"),
+            }
+        }
+        tokio::time::sleep(CHECK_INTERVAL).await;
+    }
+    if manager.replica_status(&by).is_leader {
+        for command in manager.view(&by, State::resume_suspended_restarts) {
+            if let Err(error) = manager.propose_if_due(&by, command).await {
+                tracing::warn!(error, "cannot resume a service's restarts; restart it yourself");
+            }
+        }
+    }
+}
+
+/// All managers, if this one leads and may raise the level now.
+async fn upgraded_members(manager: &Manager, by: &Authorized<OwnWork>) -> Option<BTreeSet<u64>> {
+    if !manager.replica_status(by).is_leader {
+        return None;
+    }
+    let sessions = ClusterSessions::gather(manager, BTreeSet::new()).await;
+    // A new leader may not have applied the latest constraints yet.
+    manager.catch_up(by).await.ok()?;
+    manager.view(by, |state| {
+        let members: BTreeSet<u64> = state.members().keys().copied().collect();
+        let is_due = state.cluster().is_some()
+            && state.level() < PREVIOUS_LEVEL
+            && members.iter().all(|member| sessions.level(*member) >= Some(NEWEST_LEVEL))
+            && state.case_sensitive_placement().is_none();
+        is_due.then_some(members)
+    })
+}
