@@ -195,11 +195,7 @@ impl Simulation<'_> {
         }
         self.run_with_max_new_leaders(0, SLOW_DURATION_MS)?;
 
-        let (leader, _) = self.leader()?;
-        self.world.lock().orders.entry(leader).or_default().push_back(Order::HandOver);
-        self.run_with_max_new_leaders(1, SLOW_DURATION_MS)?;
-
-        let (leader, _) = self.leader()?;
+        let leader = self.hand_over_in_one_election()?;
         let disk = self.world.lock().disks[&leader].after_kill();
         manager::kill(&self.world, &mut self.sim, leader, disk);
         let survivor = leader % FOUNDERS + 1;
@@ -208,6 +204,23 @@ impl Simulation<'_> {
             sim.world.lock().proven.contains_key(&survivor)
         })?;
         self.run_with_max_new_leaders(0, SLOW_DURATION_MS)
+    }
+
+    /// Returns the new leader. Writes pause meanwhile, because a successor must have the whole log.
+    fn hand_over_in_one_election(&mut self) -> Result<u64, String> {
+        self.world.lock().clients_paused = true;
+        self.run_for(SLOW_DURATION_MS)?;
+        let (old_leader, old_term) = self.leader()?;
+        self.world.lock().orders.entry(old_leader).or_default().push_back(Order::HandOver);
+        self.run_for(SLOW_DURATION_MS)?;
+        self.world.lock().clients_paused = false;
+        let (leader, term) = self.leader()?;
+        if leader == old_leader || term != old_term + 1 {
+            return Err(format!(
+                "m{old_leader} handed over in term {old_term}, and m{leader} leads in term {term}"
+            ));
+        }
+        Ok(leader)
     }
 
     fn add_remaining_voters(&mut self) -> Result<(), String> {
