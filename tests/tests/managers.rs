@@ -752,3 +752,14 @@ fn a_leader_whose_large_packets_are_dropped_is_replaced() {
         health.contains("unreachable voting managers: 1").then_some(()).ok_or(health)
     });
 }
+
+#[test]
+#[ignore = "needs root"]
+fn a_wait_does_not_count_a_manager_that_has_just_stopped() {
+    let mut managers = Cluster::start_many(3);
+    let leader = managers.swap_remove(Cluster::leader(&managers));
+    leader.ok(["manager", "ls", "--wait", "3"]);
+    managers[0].stop(Signal::KILL);
+    let refused = leader.refused(["manager", "ls", "--wait", "3", "--wait-timeout", "1s"]);
+    assert!(refused.contains("of 3 voting managers are reachable"), "{refused}");
+}

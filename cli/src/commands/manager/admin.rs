@@ -50,8 +50,10 @@ async fn fetch_managers(
     let mut manager = ManagerClient::connect(global).await?;
     let managers = manager.api.list_managers(v1::ListRequest {}).await?.into_inner().managers;
     let has_leader = managers.iter().any(|manager| manager.leader);
+    // A manager counts as reachable for a moment after it has stopped, but reports no version.
+    let is_up = |manager: &v1::ManagerInfo| manager.reached && !manager.version.is_empty();
     let ready =
-        managers.iter().filter(|manager| has_leader && manager.voter && manager.reached).count();
+        managers.iter().filter(|manager| has_leader && manager.voter && is_up(manager)).count();
     if ready < needed {
         return Err(Failure::new(format!("{ready} of {needed} voting managers are reachable")));
     }
