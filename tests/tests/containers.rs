@@ -431,7 +431,9 @@ fn podman_volumes_work_and_do_not_affect_docker_volumes() {
         machine.rotate("pw", "rotated");
         machine.node.stop(Signal::TERM);
         machine.node.resume();
-        machine.wait_until("the files to be back", || read_in("two") == "rotated");
+        machine.wait_until("the files to be back", || {
+            podman.run(&["exec", "two", "cat", "/run/secrets/pw"]).stdout == "rotated"
+        });
 
         let other = Podman::new(machine.node.test_env(), "other");
         other.ok(&["volume", "create", "--driver", "keyhole", "web"]);
