@@ -610,12 +610,23 @@ fn demote_and_rm_report_when_the_vote_is_still_needed() {
         let mut managers = Cluster::start_many(2);
         let link = Relay::default();
         let third = managers[0].join_behind(&link);
-        wait_for_field(&managers[0], &third, "{{.Role}} {{.Behind}}", "Voter 0");
-        let address = managers[1].address().to_string();
-        // The third manager has to confirm the change, but is stuck at the entry before it.
-        let told = link.blocking_large_transfers(|| {
-            managers[0].ok_with(["secret", "create", "large", "-"], &vec![7; 450 << 10]);
-            managers[0].refused(["manager", verb, &address])
+        let [first, address] = [0, 1].map(|index| managers[index].address().to_string());
+        let mut attempt = 0;
+        // On a busy machine, the large value can cost the first manager its lead.
+        let told = wait::until_within(Duration::from_secs(90), "a stuck third manager", || {
+            attempt += 1;
+            managers[0].keyhole(["manager", "transfer-leader", &first]);
+            wait_for_field(&managers[0], &third, "{{.Role}} {{.Behind}}", "Voter 0");
+            // The third manager has to confirm the change, but is stuck at the entry before it.
+            link.blocking_large_transfers(|| {
+                let create = ["secret", "create", &format!("large{attempt}"), "-"];
+                let created = managers[0].keyhole_with(create, &vec![7; 300 << 10]);
+                let leader = ["manager", "ls", "-f", "status=leader", "--format", "{{.Address}}"];
+                if created.code != 0 || managers[0].ok(leader).trim() != first {
+                    return Err(created.stderr);
+                }
+                Ok(managers[0].refused(["manager", verb, &address]))
+            })
         });
         assert!(told.contains("its vote still counts: keep it running"), "{told}");
         if verb == "demote" {
