@@ -1,3 +1,5 @@
+//! Tests the three dialects against each other, and against what the template function `sh` writes.
+
 use super::EnvDialect::{Import, Literal, Run};
 use super::*;
 

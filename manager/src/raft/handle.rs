@@ -508,7 +508,7 @@ impl RaftHandle {
             });
         };
 
-        // A target that lacks an entry refuses, and another manager may be elected instead.
+        // A target that is missing an entry refuses, and another manager may be elected instead.
         let has_log = |now: &RaftStatus| {
             now.followers.get(&to).is_none_or(|progress| progress.matched >= status.last_log)
         };
