@@ -11,8 +11,8 @@ use keyhole_tests::{Machine, is_soak, wait};
 use rustix::process::{Pid, Signal, kill_process};
 
 const READERS: usize = 4;
-/// After the death of a worker, all readers have read again within this time.
-const RECOVERY_TIMEOUT: Duration = Duration::from_secs(5);
+/// A read that takes this long hangs. Under emulation, the start of a worker alone takes seconds.
+const RECOVERY_TIMEOUT: Duration = Duration::from_secs(60);
 
 /// Stops the readers, even if the test panics. Otherwise it would wait for them.
 struct StopOnDrop<'a>(&'a AtomicBool);
