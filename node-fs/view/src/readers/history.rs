@@ -342,6 +342,26 @@ impl SecretHistory {
     }
 
     /// Walks up the ancestors of `process`, and calls `found` for every value that it may hold.
+    ///
+    /// A fork copies memory. So each ancestor passes on what it held *when it forked* the next process
+    /// down, and not what it holds now. Time runs to the right:
+    ///
+    /// ```text
+    /// script ──┬──────────┬─────────────────────────────────────────
+    ///          └ cat: v1  └ master ──┬────── reads v2 ──┬───────────
+    ///                                └ old worker ──────│───────────
+    ///                                                   └ new worker
+    /// ```
+    ///
+    /// | `process`  | at itself | at `master`, when it forked | at `script`, when it forked `master` |
+    /// |------------|-----------|-----------------------------|--------------------------------------|
+    /// | old worker | nothing   | nothing yet                 | v1, from its child `cat`             |
+    /// | new worker | nothing   | v2                          | v1 was replaced by `master`'s read   |
+    ///
+    /// Each step sets `when` to the fork of the process that it leaves. Once a process has read for
+    /// itself, `kind` becomes `None`, and only environment variables are still inherited. Once a child has
+    /// read for it, what its ancestors got from their children no longer counts. If a parent has exited
+    /// unseen, the process may have any value that was circulating when it started.
     fn visit_held_values(
         &self,
         process: ProcessId,
