@@ -10,6 +10,8 @@
 //! next worker computes the same new view. Invariant: if a worker is killed during a change, the
 //! next worker shows the old view or the new view.
 
+mod files_report;
+
 use std::collections::{BTreeMap, BTreeSet};
 use std::io;
 use std::sync::Arc;
@@ -22,6 +24,8 @@ use keyhole_domain::{
 };
 use keyhole_view::{OfflineTasks, ShownValue, TaskExit, TaskRefusal, View};
 use tokio::sync::{oneshot, watch};
+
+pub use files_report::FilesReport;
 
 use crate::kernel::clock::now;
 use crate::memory::registry::{LiveTasks, RegistryError, Task, TaskRegistry};
@@ -105,25 +109,6 @@ struct PublishedState {
     tasks: Arc<LiveTasks>,
     /// The services with files that are not in `assignment`.
     offline_services: BTreeSet<ServiceName>,
-}
-
-/// What the node tells a manager about the files that it has.
-#[derive(Debug, Clone)]
-pub struct FilesReport {
-    assignment: Arc<Assignment>,
-    offline_services: BTreeSet<ServiceName>,
-}
-
-impl FilesReport {
-    pub fn revision(&self) -> Revision {
-        self.assignment.revision
-    }
-
-    /// The services that the node could start without a manager.
-    pub fn services(&self) -> BTreeSet<&ServiceName> {
-        let assigned = self.assignment.tasks.iter().map(|task| &task.service);
-        assigned.chain(&self.offline_services).collect()
-    }
 }
 
 /// A handle to the view updater, for the other components of the worker. Clones share one updater.
