@@ -9,7 +9,7 @@ pub const DEFAULT_TIMEOUT: Duration = Duration::from_secs(20);
 /// engine. How long that takes says nothing about Keyhole.
 const SERVER_START_TIMEOUT: Duration = Duration::from_secs(180);
 
-/// The shortest and the longest pause between two checks.
+/// The shortest pause between two checks, and the longest one at the beginning of a wait.
 const MIN_POLL_INTERVAL: Duration = Duration::from_millis(5);
 const MAX_POLL_INTERVAL: Duration = Duration::from_millis(100);
 
@@ -34,10 +34,12 @@ pub fn until_within<T>(
                 panic!("waited {:.1} s for {what}: {missing}", start.elapsed().as_secs_f32())
             }
             // Most checks start a command. Without a pause, these commands would take CPU time from
-            // the daemons that the test waits for.
-            Err(_) => std::thread::sleep(
-                (check_start.elapsed() * 4).clamp(MIN_POLL_INTERVAL, MAX_POLL_INTERVAL),
-            ),
+            // the daemons that the test waits for. They are slowest when the machine is busiest, so a
+            // long wait must allow long pauses.
+            Err(_) => {
+                let longest = MAX_POLL_INTERVAL + start.elapsed() / 4;
+                std::thread::sleep((check_start.elapsed() * 4).clamp(MIN_POLL_INTERVAL, longest));
+            }
         }
     }
 }
