@@ -14,9 +14,13 @@ concurrency:
 
 jobs:
   full-suite:
-    name: Lints and the full suite, as root
+    name: ${{ matrix.part }}, as root
+    strategy:
+      fail-fast: false
+      matrix:
+        part: [tests 1/3, tests 2/3, tests 3/3, others]
     runs-on: ubuntu-24.04
-    timeout-minutes: 90
+    timeout-minutes: 60
     env:
       RUSTUP_TOOLCHAIN: 1.97.1
     steps:
@@ -24,7 +28,16 @@ jobs:
         with:
           persist-credentials: false
       - run: rustup toolchain install "$RUSTUP_TOOLCHAIN" --profile minimal --component clippy,rustfmt
-      - run: sudo --preserve-env env "PATH=$PATH" .ci/run
+      - uses: actions/cache@v4
+        with:
+          path: |
+            ~/.cargo/registry
+            ~/.cargo/bin/cargo-nextest
+            target/debug
+          key: root-${{ env.RUSTUP_TOOLCHAIN }}-${{ hashFiles('Cargo.lock', 'Cargo.toml') }}
+      - run: sudo --preserve-env env "PATH=$PATH" .ci/run ${{ matrix.part }}
+      - name: Let the cache read what root has built
+        run: sudo chown -R "$(id -u)" ~/.cargo target
 
   unprivileged:
     name: cargo test, without root and with the oldest supported Rust
@@ -37,4 +50,10 @@ jobs:
         with:
           persist-credentials: false
       - run: rustup toolchain install "$RUSTUP_TOOLCHAIN" --profile minimal
+      - uses: actions/cache@v4
+        with:
+          path: |
+            ~/.cargo/registry
+            target/debug
+          key: unprivileged-${{ env.RUSTUP_TOOLCHAIN }}-${{ hashFiles('Cargo.lock', 'Cargo.toml') }}
       - run: cargo test --locked --no-fail-fast
