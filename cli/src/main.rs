@@ -2,17 +2,18 @@
 //! crate of the product uses the code of both the manager and the node.
 //!
 //! Its modules are layers, and each uses only those below it: [`parse`], [`commands`], [`options`].
-//! Below them are the crates [`keyhole_docker`], [`keyhole_client`] and [`keyhole_terminal`].
+//! Below them are the crates [`keyhole_commands`], [`keyhole_docker`], [`keyhole_client`] and
+//! [`keyhole_terminal`].
 
 use std::ffi::OsString;
 use std::process::ExitCode;
 
 use clap::{CommandFactory, FromArgMatches, ValueEnum};
-use keyhole_client::options::global::{self, GlobalOptions};
+use keyhole_client::options::global;
+use keyhole_commands::{OperatorRequest, block_on};
 use keyhole_secmem::ZeroingAllocator;
 use keyhole_terminal::console::{Console, OutputFormat};
 use keyhole_terminal::failure::Failure;
-use tokio::runtime::Builder;
 
 use crate::commands::docker;
 use crate::options::config::{self, LayeredCommand, OptionsFile};
@@ -217,66 +218,27 @@ fn command_index(argv: &[OsString]) -> Option<usize> {
 }
 
 fn dispatch(cli: Cli, console: &mut Console) -> Result<(), Failure> {
-    let Cli { global, command } = cli;
-    let command = match command {
-        Command::Run(run) => return run.run(&global, console),
-        Command::Dev(dev) => return dev.run(&global, console),
-        Command::DevPart(part) => return part.run(),
-        Command::Manager(manager) => match manager.try_run_daemon(Cli::command) {
-            Ok(outcome) => return outcome,
-            Err(manager) => Command::Manager(manager),
-        },
-        Command::Completion(completion) => return completion.run(console),
-        Command::Launcher(launcher) => return launcher.run(console),
-        Command::Man(manual) => return manual.run(Cli::command(), console),
-        Command::Node(node) => match node.try_run_daemon() {
-            Ok(outcome) => return outcome,
-            Err(node) => Command::Node(node),
-        },
-        other => other,
-    };
-
-    // Serve the connection to the manager on a second thread. A prompt, or a slow reader of the
-    // output, can block the main thread for a long time. Without the second thread, the manager
-    // would get no answer to a keepalive, and would close the connection.
-    // One-shot commands block only before and after their requests, and save that thread's time.
-    let is_one_shot = matches!(&command, Command::Secret(secret) if secret.is_one_shot());
-    let mut builder =
-        if is_one_shot { Builder::new_current_thread() } else { Builder::new_multi_thread() };
-    let runtime = builder
-        .worker_threads(1)
-        .enable_all()
-        .build()
-        .map_err(|error| Failure::new(format!("cannot start the async runtime: {error}")))?;
-    runtime.block_on(dispatch_async(command, &global, console))
-}
-
-/// Runs the commands that need an async runtime.
-async fn dispatch_async(
-    command: Command,
-    global: &GlobalOptions,
-    console: &mut Console,
-) -> Result<(), Failure> {
-    match command {
-        Command::Status(status) => status.run(global, console).await,
-        Command::Ui(ui) => ui.run(global, console).await,
-        Command::Secret(secret) => secret.run(global, console).await,
-        Command::Service(service) => service.run(global, console).await,
-        Command::Node(node) => node.run(global, console).await,
-        Command::Cluster(cluster) => cluster.run(global, console, Cli::command).await,
-        Command::Task(task) => task.run(global, console).await,
-        Command::Manager(manager) => manager.run(global, console).await,
-        Command::Operator(operator) => operator.run(global, console).await,
-        Command::Context(context) => context.run(global, console),
-        Command::Audit(audit) => audit.run(global, console).await,
-        Command::Docker(docker) => docker.run(global).await,
-        Command::Rotator(rotator) => rotator.run(global, console).await,
-        Command::Run(_)
-        | Command::Dev(_)
-        | Command::DevPart(_)
-        | Command::Completion(_)
-        | Command::Launcher(_)
-        | Command::Man(_) => Ok(()),
+    let global = &cli.global;
+    match cli.command {
+        Command::Status(status) => OperatorRequest::Status(status).run(global, console),
+        Command::Ui(ui) => OperatorRequest::Ui(ui).run(global, console),
+        Command::Secret(secret) => OperatorRequest::Secret(secret).run(global, console),
+        Command::Service(service) => OperatorRequest::Service(service).run(global, console),
+        Command::Node(node) => node.run(global, console),
+        Command::Cluster(cluster) => cluster.run(global, console, Cli::command),
+        Command::Operator(operator) => OperatorRequest::Operator(operator).run(global, console),
+        Command::Context(context) => OperatorRequest::Context(context).run(global, console),
+        Command::Manager(manager) => manager.run(global, console, Cli::command),
+        Command::Audit(audit) => audit.run(global, console),
+        Command::Run(run) => run.run(global, console),
+        Command::Task(task) => block_on(task.run(global, console)),
+        Command::Rotator(rotator) => block_on(rotator.run(global, console)),
+        Command::Docker(docker) => block_on(docker.run(global)),
+        Command::Launcher(launcher) => launcher.run(console),
+        Command::Dev(dev) => dev.run(global, console),
+        Command::DevPart(part) => part.run(),
+        Command::Completion(completion) => completion.run(console),
+        Command::Man(manual) => manual.run(Cli::command(), console),
     }
 }
 

@@ -4,4 +4,3 @@ pub(crate) mod config;
 pub(crate) mod logs;
 pub(crate) mod metrics;
 pub(crate) mod unit_file;
-pub(crate) mod wait;

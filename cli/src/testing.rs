@@ -17,6 +17,7 @@ use keyhole_proto::v1::control_server::ControlServer;
 use keyhole_terminal::console::Console;
 use tokio::net::UnixListener;
 use tokio_stream::wrappers::UnixListenerStream;
+use tonic::transport::Server;
 
 use crate::parse::args::Cli;
 use fake::FakeManager;
@@ -74,23 +75,15 @@ fn keyhole_with(fake: &FakeManager, args: &[&str]) -> CliOutput {
     let err = Buffer::default();
     let mut console = Console::with_streams(Box::new(out.clone()), Box::new(err.clone()), now);
     console.output = cli.global.output;
-    let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build().unwrap();
-    let outcome = runtime.block_on(async {
-        let listener = UnixListenerStream::new(UnixListener::bind(&socket).unwrap());
-        let server = tonic::transport::Server::builder()
-            .add_service(fake.service())
-            .serve_with_incoming(listener);
-        let server = tokio::spawn(server);
-        let listener = UnixListenerStream::new(UnixListener::bind(&node_socket).unwrap());
-        let node = tonic::transport::Server::builder()
-            .add_service(ControlServer::new(FakeNode))
-            .serve_with_incoming(listener);
-        let node = tokio::spawn(node);
-        let outcome = crate::dispatch_async(cli.command, &cli.global, &mut console).await;
-        server.abort();
-        node.abort();
-        outcome
+    let runtime = tokio::runtime::Runtime::new().unwrap();
+    runtime.block_on(async {
+        let incoming = |path| UnixListenerStream::new(UnixListener::bind(path).unwrap());
+        let manager = Server::builder().add_service(fake.service());
+        tokio::spawn(manager.serve_with_incoming(incoming(&socket)));
+        let node = Server::builder().add_service(ControlServer::new(FakeNode));
+        tokio::spawn(node.serve_with_incoming(incoming(&node_socket)));
     });
+    let outcome = crate::dispatch(cli, &mut console);
     let code = match outcome {
         Ok(()) => 0,
         Err(failure) => {
@@ -104,4 +97,15 @@ fn keyhole_with(fake: &FakeManager, args: &[&str]) -> CliOutput {
 
 fn keyhole(args: &[&str]) -> CliOutput {
     keyhole_with(&FakeManager::new(), args)
+}
+
+/// Compares an output with its file in `snapshots`, which `KEYHOLE_GOLDEN=write` rewrites.
+#[track_caller]
+fn assert_snapshot(name: &str, output: &str) {
+    let file = format!("{}/src/testing/snapshots/{name}.txt", env!("CARGO_MANIFEST_DIR"));
+    if std::env::var_os("KEYHOLE_GOLDEN").is_some_and(|mode| mode == "write") {
+        std::fs::write(&file, output).unwrap();
+    }
+    let expected = std::fs::read_to_string(&file).unwrap();
+    assert!(output == expected, "the output differs from {file}:\n{output}");
 }

@@ -19,12 +19,14 @@ pub mod min_level;
 mod mode;
 mod name;
 mod on_rotate;
+pub mod passphrase;
 mod pod;
 mod read_pattern;
 mod rollback;
 mod section;
 mod selection;
 mod target;
+mod task_status;
 mod template;
 mod update_config;
 mod verdict;
@@ -56,6 +58,7 @@ pub use rollback::rollback_command;
 pub use section::{SectionName, SectionNameError, is_same_store};
 pub use selection::Selection;
 pub use target::{Target, TargetError};
+pub use task_status::{TaskProgress, TaskStatus};
 pub use template::{
     MAX_RENDER_BYTES, MAX_RESULTS_BYTES, MAX_TEMPLATE_INPUTS, MAX_TEMPLATES_OF_INPUT,
     ParsedTemplate, Placeholder, TemplateError, TemplateFunction, TemplatePart, field_template,

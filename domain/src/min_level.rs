@@ -82,3 +82,7 @@ pub const TYPED_AUDIT_EVENTS: u32 = 3;
 
 /// The state records which services a node may still have in its offline cache.
 pub const NODE_CACHES: u32 = 4;
+/// A version's expiry date is a field of its value, and no longer a label of its secret.
+pub const EXPIRY_FIELDS: u32 = 4;
+/// The state also records a mismatch that a rotator has delivered.
+pub const ROTATOR_MISMATCHES: u32 = 4;

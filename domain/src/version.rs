@@ -111,6 +111,19 @@ impl fmt::Display for Revision {
 )]
 pub struct Timestamp(pub u64);
 
+impl Timestamp {
+    const NANOS_PER_SECOND: u64 = 1_000_000_000;
+
+    /// A time after the year 2554 becomes the last whole second that fits.
+    pub fn from_secs(unix_seconds: u64) -> Self {
+        Self(unix_seconds.min(u64::MAX / Self::NANOS_PER_SECOND) * Self::NANOS_PER_SECOND)
+    }
+
+    pub fn as_secs(self) -> u64 {
+        self.0 / Self::NANOS_PER_SECOND
+    }
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;

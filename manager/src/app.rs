@@ -27,10 +27,12 @@ use std::sync::atomic::Ordering;
 use std::time::Duration;
 
 use futures::FutureExt;
+use futures::future::LocalBoxFuture;
 use keyhole_secmem::harden;
 use keyhole_state::State;
 use keyhole_wire::metrics::MetricsServer;
 use keyhole_wire::seal::ReceiverKeyPair;
+use tokio::runtime::Runtime;
 use tokio::signal::unix::{Signal, SignalKind, signal};
 use tokio::sync::watch;
 use tokio::task::{JoinHandle, JoinSet};
@@ -41,7 +43,6 @@ use crate::api::dispatch::DispatchApi;
 use crate::api::join::CaApi;
 use crate::api::listen::{GrpcServices, OperatorSocket, bind_port, refuse_all};
 use crate::api::metrics::{RefusingReport, ServingReport, new_request_durations};
-use crate::api::operator::OperatorApi;
 use crate::audit::AuditLog;
 use crate::authz::Authorized;
 use crate::background::audit_head::{commit_audit_head, commit_audit_heads};
@@ -78,11 +79,21 @@ const LAST_ANSWER_DELAY: Duration = Duration::from_millis(250);
 /// How often the audit log retries lines that could not be written, and syncs its file to the disk.
 const AUDIT_INTERVAL: Duration = Duration::from_secs(1);
 
+/// The body of a public `async fn` is compiled in each crate that awaits it, here with all of Raft and
+/// the gRPC services. A box keeps that code in this crate.
+pub type StartFuture<T> = LocalBoxFuture<'static, Result<T, StartError>>;
+
 /// Hardens this process, runs a manager in it until SIGTERM or SIGINT, and then stops the manager
 /// cleanly.
 ///
 /// If this returns an error, the caller prints it as one line to standard error, and exits with 1.
-pub async fn run(config: ManagerConfig) -> Result<(), StartError> {
+pub fn run(config: ManagerConfig) -> Result<(), StartError> {
+    let runtime =
+        Runtime::new().map_err(|e| StartError::system("start the manager's threads", e))?;
+    runtime.block_on(run_until_signalled(config))
+}
+
+async fn run_until_signalled(config: ManagerConfig) -> Result<(), StartError> {
     harden_process()?;
     raise_descriptor_limit();
     let listen_for = |kind| signal(kind).map_err(|e| StartError::system("wait for signals", e));
@@ -181,21 +192,25 @@ fn raise_descriptor_limit() {
 
 /// Starts a manager: opens or creates its store, and begins to serve requests. If the store is
 /// locked, the manager first waits for the unlock key.
-pub async fn start(config: ManagerConfig) -> Result<RunningManager, StartError> {
-    config.check()?;
-    let metrics_server = MetricsServer::start(config.metrics.clone());
-    let unlocked = locked::wait_for_unlock(&config, &metrics_server).await?;
-    start_unlocked(config, unlocked, metrics_server).await
+pub fn start(config: ManagerConfig) -> StartFuture<RunningManager> {
+    Box::pin(async move {
+        config.check()?;
+        let metrics_server = MetricsServer::start(config.metrics.clone());
+        let unlocked = locked::wait_for_unlock(&config, &metrics_server).await?;
+        start_unlocked(config, unlocked, metrics_server).await
+    })
 }
 
 /// Initialises a new manager without serving anybody, so that it can start later without
 /// `--init` or `--join`.
-pub async fn prepare(config: ManagerConfig) -> Result<(), StartError> {
-    config.check()?;
-    let (_listener, address) = bind_port(&config.listen).await?;
-    let OpenedStore { replica, audit, .. } = init::open(&config, address, None).await?;
-    replica.shutdown().await?;
-    Ok(audit.close()?)
+pub fn prepare(config: ManagerConfig) -> StartFuture<()> {
+    Box::pin(async move {
+        config.check()?;
+        let (_listener, address) = bind_port(&config.listen).await?;
+        let OpenedStore { replica, audit, .. } = init::open(&config, address, None).await?;
+        replica.shutdown().await?;
+        Ok(audit.close()?)
+    })
 }
 
 async fn start_unlocked(
@@ -221,7 +236,7 @@ async fn start_unlocked(
     let services = GrpcServices {
         ca: CaApi(manager.clone()),
         dispatch: DispatchApi(manager.clone()),
-        operator: OperatorApi(manager.clone()),
+        manager: manager.clone(),
         peer: PeerApi::new(manager.clone()),
         requests: new_request_durations(),
     };
@@ -242,7 +257,7 @@ async fn start_unlocked(
     listeners.spawn(async move { port.await.map_err(|e| StartError::serve("the port", e)) });
     listeners.spawn(async move {
         services
-            .serve_socket(socket, wait_for_stop(socket_closing).shared())
+            .serve_socket(socket, wait_for_stop(socket_closing).boxed().shared())
             .await
             .map_err(|e| StartError::serve("the operator socket", e))
     });

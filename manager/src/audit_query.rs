@@ -21,13 +21,13 @@ use tonic::{Code, Status};
 
 pub(crate) use local::{access_row, query_local};
 
-use crate::authz::{Action, Authorized};
+use crate::authz::AuthorizedCaller;
 use crate::manager::Manager;
 use crate::peer_reports::ClusterSessions;
 
-pub(crate) async fn query_cluster<A: Action>(
+pub(crate) async fn query_cluster(
     manager: &Manager,
-    by: &Authorized<A>,
+    by: &AuthorizedCaller,
     query: &v1::AuditQuestion,
     scope: &Scope,
 ) -> Result<v1::AuditAnswer, Status> {
@@ -122,9 +122,9 @@ fn remaining_gaps(
     gaps
 }
 
-fn removed_manager_gap<A: Action>(
+fn removed_manager_gap(
     manager: &Manager,
-    by: &Authorized<A>,
+    by: &AuthorizedCaller,
     query: &v1::AuditQuestion,
 ) -> Option<v1::AuditGap> {
     let removed_at = manager.view(by, |state| state.cluster()?.removed_at)?.0;
@@ -174,9 +174,9 @@ fn merge_rows(kind: AuditKind, rows: Vec<v1::AuditRow>) -> Vec<v1::AuditRow> {
 }
 
 /// Reports the nodes that may have unreported reads, with one gap per reason.
-async fn silent_node_gaps<A: Action>(
+async fn silent_node_gaps(
     manager: &Manager,
-    by: &Authorized<A>,
+    by: &AuthorizedCaller,
     query: &v1::AuditQuestion,
 ) -> Vec<v1::AuditGap> {
     let sessions = ClusterSessions::gather(manager, BTreeSet::new()).await;

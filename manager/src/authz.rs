@@ -17,6 +17,7 @@ pub use subject::{
     UnauthenticatedCaller,
 };
 
+use std::ops::Deref;
 use std::sync::Arc;
 
 use keyhole_domain::NodeId;
@@ -40,25 +41,70 @@ pub trait Action: Send + Sync + 'static {
 }
 
 /// The proof that a caller may do the action `A` now.
+///
+/// A function that serves several actions takes one of the types to which this one dereferences. A
+/// generic function would be compiled again for each action.
 #[derive(Debug)]
-pub struct Authorized<A: Action> {
+pub struct Authorized<A: Action>(AuthorizedAs<A::Subject>);
+
+/// The proof that a caller of the kind `S` may do some action.
+#[derive(Debug)]
+pub struct AuthorizedAs<S> {
+    caller: AuthorizedCaller,
+    subject: S,
+}
+
+pub type AuthorizedOperator = AuthorizedAs<OperatorSubject>;
+
+/// The proof that some caller may do some action.
+#[derive(Debug)]
+pub struct AuthorizedCaller {
     actor: Actor,
-    subject: A::Subject,
+    action: &'static str,
 }
 
 impl<A: Action> Authorized<A> {
+    fn new(actor: Actor, subject: A::Subject) -> Self {
+        Self(AuthorizedAs { caller: AuthorizedCaller { actor, action: A::NAME }, subject })
+    }
+}
+
+impl<A: Action> Deref for Authorized<A> {
+    type Target = AuthorizedAs<A::Subject>;
+
+    fn deref(&self) -> &Self::Target {
+        &self.0
+    }
+}
+
+impl<S> AuthorizedAs<S> {
+    /// The caller, with what the action needs to know about it.
+    pub fn subject(&self) -> &S {
+        &self.subject
+    }
+}
+
+impl<S> Deref for AuthorizedAs<S> {
+    type Target = AuthorizedCaller;
+
+    fn deref(&self) -> &Self::Target {
+        &self.caller
+    }
+}
+
+impl AuthorizedCaller {
     /// The caller, for the audit log.
     pub fn actor(&self) -> &Actor {
         &self.actor
     }
 
-    /// The caller, with what the action needs to know about it.
-    pub fn subject(&self) -> &A::Subject {
-        &self.subject
+    /// The action's name in the audit log.
+    pub fn action(&self) -> &'static str {
+        self.action
     }
 }
 
-/// The action foreverything that a manager does by itself. For example, it reports its address and
+/// The action for everything that a manager does by itself. For example, it reports its address and
 /// the last line of its audit log.
 #[derive(Debug)]
 pub struct OwnWork;
@@ -83,11 +129,11 @@ impl Subject for OwnManager {
 impl Authorized<OwnWork> {
     /// The proof for this process's own work. `member` is this manager's Raft id.
     pub(crate) fn for_own_work(member: u64) -> Self {
-        Self { actor: Actor::Manager(member), subject: OwnManager(()) }
+        Self::new(Actor::Manager(member), OwnManager(()))
     }
 }
 
-impl<A: Action<Subject = OperatorSubject>> Authorized<A> {
+impl AuthorizedOperator {
     /// The operator's scope. It says which secrets and services the operator may see and change.
     pub fn scope(&self) -> &Scope {
         self.subject.scope()
@@ -229,7 +275,7 @@ impl AuthorizationGate {
             self.audit.set_operator_name(id, name);
         }
         match self.replica.read(|state| A::Subject::admit(&caller, state, A::ACT)) {
-            Ok(subject) => Ok(Authorized { actor: caller.actor(), subject }),
+            Ok(subject) => Ok(Authorized::new(caller.actor(), subject)),
             Err(denied) => {
                 self.audit.record_refusal(&caller.actor(), A::NAME, &denied.reason);
                 Err(match denied.removed_manager {

@@ -11,7 +11,6 @@ mod read;
 mod write;
 
 pub(crate) use chunks::ChunkWriter;
-pub use passphrase::only_line;
 pub use read::{BackupError, BackupKey, BackupReader};
 pub(crate) use write::{BackupEncryption, PendingBackup};
 

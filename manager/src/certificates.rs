@@ -6,6 +6,8 @@
 //! Invariant: the work is linear in the size of the value, and only public data leaves this module.
 
 use keyhole_domain::{Timestamp, strip_bom};
+use keyhole_state::plan::key_pairs::{PublicKeys, Unreadable};
+use keyhole_state::plan::values::ValueFacts;
 use rustls::crypto::aws_lc_rs::sign::any_supported_type;
 use rustls::pki_types::PrivateKeyDer;
 use rustls::pki_types::pem::PemObject;
@@ -28,30 +30,55 @@ struct Certificate {
     is_self_signed: bool,
 }
 
-/// When the certificates in a value expire. A chain expires with its earliest non-root certificate,
-/// because the peer has its own copy of the root. A bundle of roots expires with its latest.
-pub fn certificate_expiry(value: &[u8]) -> Option<Timestamp> {
+pub(crate) fn inspect(value: &[u8]) -> ValueFacts {
     let certs = certificates(value);
+    let key = private_key(value);
+    let from_private_key = key.as_ref().and_then(derive_public_key);
+    let text = value.trim_ascii_start();
+    let unreadable = if from_private_key.is_some() {
+        None
+    } else if is_keystore(value)
+        || is_keystore(&decode_base64_prefix(&text[..text.len().min(16)]).0)
+    {
+        Some(Unreadable::Keystore)
+    } else if key.is_some_and(|key| is_whole_sequence(key.secret_der())) || is_encrypted_key(value)
+    {
+        Some(Unreadable::Key)
+    } else {
+        None
+    };
+    ValueFacts {
+        certificate_expiry: expiry(&certs, from_private_key.as_ref()),
+        has_unreadable_certificate: certs.is_empty()
+            && (unreadable == Some(Unreadable::Keystore)
+                || contains(value, b"CERTIFICATE-----")
+                || contains(value, b"-cert-v01@openssh.com ")),
+        keys: PublicKeys {
+            from_certificates: certs.into_iter().map(|cert| cert.public_key).collect(),
+            from_private_key,
+            unreadable,
+        },
+    }
+}
+
+/// When the certificates in a value expire.
+pub fn certificate_expiry(value: &[u8]) -> Option<Timestamp> {
+    inspect(value).certificate_expiry
+}
+
+/// A chain expires with its earliest non-root certificate, because the peer has its own copy of the
+/// root. A bundle of roots expires with its latest.
+fn expiry(certs: &[Certificate], own_key: Option<&Vec<u8>>) -> Option<Timestamp> {
     // `openssl req -x509` marks even a server's certificate as a CA. But a bundle of roots has no
     // private key.
-    let own_key = if certs.len() > 1 { derive_public_key(value) } else { None };
-    let (roots, chain): (Vec<_>, Vec<_>) = certs.iter().partition(|cert| {
-        cert.is_ca && cert.is_self_signed && own_key.as_ref() != Some(&cert.public_key)
-    });
+    let (roots, chain): (Vec<_>, Vec<_>) = certs
+        .iter()
+        .partition(|cert| cert.is_ca && cert.is_self_signed && own_key != Some(&cert.public_key));
     if chain.is_empty() {
         roots.iter().map(|cert| cert.not_after).max()
     } else {
         chain.iter().map(|cert| cert.not_after).min()
     }
-}
-
-/// Whether a value in which no certificate was found probably has one, encrypted or damaged.
-pub(crate) fn has_unreadable_certificate(value: &[u8]) -> bool {
-    let text = value.trim_ascii_start();
-    is_keystore(value)
-        || is_keystore(&decode_base64_prefix(&text[..text.len().min(16)]).0)
-        || contains(value, b"CERTIFICATE-----")
-        || contains(value, b"-cert-v01@openssh.com ")
 }
 
 fn is_keystore(bytes: &[u8]) -> bool {
@@ -66,35 +93,38 @@ fn is_keystore(bytes: &[u8]) -> bool {
     )
 }
 
-/// The public keys in a value, each as a SubjectPublicKeyInfo.
-#[derive(Debug, Clone, Default, PartialEq, Eq)]
-pub(crate) struct PublicKeys {
-    pub(crate) from_certificates: Vec<Vec<u8>>,
-    /// Derived from the first private key, unless that is encrypted.
-    pub(crate) from_private_key: Option<Vec<u8>>,
-}
-
-impl PublicKeys {
-    pub(crate) fn parse(value: &[u8]) -> Self {
-        let certified = certificates(value).into_iter().map(|cert| cert.public_key).collect();
-        Self { from_certificates: certified, from_private_key: derive_public_key(value) }
-    }
-
-    /// Whether one of these certificates belongs to the private key of `other`.
-    pub(crate) fn matches_key(&self, other: &Self) -> bool {
-        other.from_private_key.as_ref().is_some_and(|key| self.from_certificates.contains(key))
-    }
-}
-
-/// The public key that belongs to the first private key in a value.
-fn derive_public_key(value: &[u8]) -> Option<Vec<u8>> {
+/// The first private key in a value, unless it is encrypted.
+fn private_key(value: &[u8]) -> Option<PrivateKeyDer<'_>> {
     // The parsers copy the key into ordinary memory, which the allocator overwrites when it is freed.
-    let key = if contains(value, b"PRIVATE KEY-----") {
-        PrivateKeyDer::from_pem_slice(strip_bom(value)).ok().or_else(|| embedded_key(value))?
+    if contains(value, b"PRIVATE KEY-----") {
+        PrivateKeyDer::from_pem_slice(strip_bom(value)).ok().or_else(|| embedded_key(value))
     } else {
-        PrivateKeyDer::try_from(value).ok()?
-    };
-    Some(any_supported_type(&key).ok()?.public_key()?.to_vec())
+        PrivateKeyDer::try_from(value).ok()
+    }
+}
+
+fn derive_public_key(key: &PrivateKeyDer<'_>) -> Option<Vec<u8>> {
+    Some(any_supported_type(key).ok()?.public_key()?.to_vec())
+}
+
+/// Whether `der` has the length that it declares. A key that has lost a line does not.
+fn is_whole_sequence(der: &[u8]) -> bool {
+    match der {
+        [0x30, 0x82, high, low, rest @ ..] => {
+            rest.len() == usize::from(*high) << 8 | usize::from(*low)
+        }
+        [0x30, 0x81, length, rest @ ..] | [0x30, length @ ..=0x7f, rest @ ..] => {
+            rest.len() == usize::from(*length)
+        }
+        _ => false,
+    }
+}
+
+/// Looks for the last line of the key, which a truncated file does not have.
+fn is_encrypted_key(value: &[u8]) -> bool {
+    contains(value, b"-----END ENCRYPTED PRIVATE KEY-----")
+        || memchr::memmem::find(value, b"Proc-Type: 4,ENCRYPTED")
+            .is_some_and(|at| contains(&value[at..], b"PRIVATE KEY-----"))
 }
 
 /// A PEM key inside JSON or YAML. With several keys, nobody knows which one a certificate belongs to.
@@ -156,7 +186,7 @@ impl Search {
         let (rest, certificate) = X509Certificate::from_der(bytes).ok()?;
         let seconds = u64::try_from(certificate.validity().not_after.timestamp()).unwrap_or(1);
         self.found.push(Certificate {
-            not_after: Timestamp(seconds.saturating_mul(1_000_000_000)),
+            not_after: Timestamp::from_secs(seconds),
             public_key: certificate.public_key().raw.to_vec(),
             // Old roots have no extensions.
             is_ca: certificate.is_ca()
@@ -196,7 +226,7 @@ fn decode_base64_prefix(text: &[u8]) -> (Zeroizing<Vec<u8>>, usize) {
 }
 
 fn contains(text: &[u8], needle: &[u8]) -> bool {
-    text.windows(needle.len()).any(|window| window == needle)
+    memchr::memmem::find(text, needle).is_some()
 }
 
 #[cfg(test)]
@@ -216,6 +246,10 @@ mod tests {
         params.not_after = date_time_ymd(2027, month, day);
         params.is_ca = is_ca;
         (params.self_signed(&key).unwrap(), key.serialize_pem())
+    }
+
+    fn has_unreadable_certificate(value: &[u8]) -> bool {
+        inspect(value).has_unreadable_certificate
     }
 
     fn expiry(text: &str) -> Option<Timestamp> {
@@ -287,9 +321,37 @@ mod tests {
     fn a_certificate_matches_only_its_own_key() {
         let (one, key) = certificate(1, 2, CA);
         let (_, other) = certificate(1, 2, CA);
-        let [one, key, other] =
-            [one.pem(), key, other].map(|text| PublicKeys::parse(text.as_bytes()));
+        let [one, key, other] = [one.pem(), key, other].map(|text| inspect(text.as_bytes()).keys);
         assert!(one.matches_key(&key) && !one.matches_key(&other) && !key.matches_key(&one));
+    }
+
+    #[test]
+    fn only_an_intact_key_counts_as_unreadable() {
+        let block = |label: &str, der: &[u8]| pem::encode(&pem::Pem::new(label, der));
+        // PKCS #8 for Ed448.
+        let header = b"\x30\x47\x02\x01\x00\x30\x05\x06\x03\x2b\x65\x71\x04\x3b\x04\x39";
+        let rare = [&header[..], &[7; 57]].concat();
+        let encrypted = block("ENCRYPTED PRIVATE KEY", b"\x30\x03abc");
+        let legacy = block("RSA PRIVATE KEY", &[7; 48]).replacen(
+            "\r\n",
+            "\r\nProc-Type: 4,ENCRYPTED\r\nDEK-Info: AES-128-CBC,00\r\n\r\n",
+            1,
+        );
+        let (_, usual) = certificate(1, 2, IsCa::NoCa);
+        for (value, is_unreadable) in [
+            (&*block("PRIVATE KEY", &rare), true),
+            (&encrypted, true),
+            (&legacy, true),
+            (&usual, false),
+            (&usual[..usual.len() / 2], false),
+            (&block("PRIVATE KEY", &rare[..48]), false),
+            (&encrypted[..encrypted.len() / 2], false),
+            (&legacy[..legacy.len() - 20], false),
+            (&block("OPENSSH PRIVATE KEY", b"openssh-key-v1"), false),
+        ] {
+            let found = inspect(value.as_bytes()).keys.unreadable;
+            assert_eq!(found, is_unreadable.then_some(Unreadable::Key), "{value}");
+        }
     }
 
     #[test]
@@ -298,7 +360,7 @@ mod tests {
         let certificate = CertificateParams::default().self_signed(&key).unwrap().pem();
         let matches = [key, other].map(|key| {
             let object = serde_json::json!({"crt": certificate, "key": key.serialize_pem()});
-            let found = PublicKeys::parse(object.to_string().as_bytes());
+            let found = inspect(object.to_string().as_bytes()).keys;
             found.matches_key(&found)
         });
         assert_eq!(matches, [true, false]);

@@ -1,10 +1,9 @@
 //! Converts labels to and from protobuf, and hides the labels that managers use internally.
 
-pub(crate) mod expiry;
-
 use std::collections::BTreeMap;
 
 use keyhole_domain::{ImportedVersions, Labels};
+use keyhole_state::{EXPIRY_LABEL, has_expiry_label};
 use tonic::Status;
 
 use crate::status::invalid;
@@ -19,7 +18,10 @@ pub(crate) fn to_map(labels: &Labels) -> BTreeMap<String, String> {
 
 /// The labels of a secret, without the internal ones.
 pub(crate) fn visible(labels: &Labels) -> BTreeMap<String, String> {
-    let mut visible = expiry::without_expiry(labels);
+    let mut visible = to_map(labels);
+    if has_expiry_label(labels) {
+        visible.remove(EXPIRY_LABEL);
+    }
     if ImportedVersions::from_labels(labels).is_some() {
         visible.remove(ImportedVersions::LABEL);
     }

@@ -2,7 +2,7 @@
 //! sessions.
 //!
 //! Invariant: API handlers read the state and propose commands only through [`Manager`]. Every such
-//! call requires an [`Authorized`], the proof that the caller is permitted.
+//! call requires an [`AuthorizedCaller`], the proof that the caller is permitted.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -25,7 +25,9 @@ use tonic::transport::Channel;
 use tonic::{Request, Status};
 
 use crate::audit::AuditLog;
-use crate::authz::{Action, AuthorizationGate, Authorized, OperatorSubject, OwnWork, act};
+use crate::authz::{
+    Action, AuthorizationGate, Authorized, AuthorizedCaller, AuthorizedOperator, OwnWork, act,
+};
 use crate::kubernetes::KubernetesApi;
 use crate::node_poller::NodePoller;
 use crate::raft::{
@@ -179,18 +181,18 @@ impl Manager {
     }
 
     /// Proposes a command in the caller's name and waits until it is applied here.
-    pub(crate) async fn propose<A: Action>(
+    pub(crate) async fn propose(
         &self,
-        by: &Authorized<A>,
+        by: &AuthorizedCaller,
         command: Command,
     ) -> Result<AppliedCommand, CommandRefusal> {
         self.propose_at(by, clock::now(), command).await
     }
 
     /// As [`Self::propose`], for a request that the caller began at `at`.
-    pub(crate) async fn propose_at<A: Action>(
+    pub(crate) async fn propose_at(
         &self,
-        by: &Authorized<A>,
+        by: &AuthorizedCaller,
         at: Timestamp,
         command: Command,
     ) -> Result<AppliedCommand, CommandRefusal> {
@@ -209,7 +211,7 @@ impl Manager {
             && let Err(refusal) =
                 self.replica.read_latest(permitted).await.map_err(CommandRefusal::Unavailable)?
         {
-            self.audit.record_refusal(&envelope.actor, A::NAME, &refusal.to_string());
+            self.audit.record_refusal(&envelope.actor, by.action(), &refusal.to_string());
             return Err(CommandRefusal::Rejected(refusal));
         }
         let committed =
@@ -224,9 +226,9 @@ impl Manager {
 
     /// Checks that the state would accept all of these commands, and records a refusal in the audit
     /// log.
-    pub(crate) fn check_batch<A: Action>(
+    pub(crate) fn check_batch(
         &self,
-        by: &Authorized<A>,
+        by: &AuthorizedCaller,
         commands: Vec<Command>,
     ) -> Result<Vec<Command>, CommandRefusal> {
         let at = clock::now();
@@ -236,7 +238,7 @@ impl Manager {
             .map(|command| Envelope { at, actor: by.actor().clone(), via, command })
             .collect();
         if let Err(refusal) = self.replica.read(|state| state.check_batch(&envelopes)) {
-            self.audit.record_refusal(by.actor(), A::NAME, &refusal.to_string());
+            self.audit.record_refusal(by.actor(), by.action(), &refusal.to_string());
             return Err(CommandRefusal::Rejected(refusal));
         }
         Ok(envelopes.into_iter().map(|envelope| envelope.command).collect())
@@ -268,9 +270,9 @@ impl Manager {
 
     /// Proposes the command that `build` derives from the current state. Rebuilds and retries it if
     /// another command changes the state first, possibly through another manager.
-    pub(crate) async fn propose_from_state<A: Action, I>(
+    pub(crate) async fn propose_from_state<I>(
         &self,
-        by: &Authorized<A>,
+        by: &AuthorizedCaller,
         build: impl Fn() -> Result<(I, Command), Status>,
     ) -> Result<(I, AppliedCommand), Status> {
         let mut attempt = 1;
@@ -289,9 +291,9 @@ impl Manager {
     }
 
     /// As [`Self::view`], with every change that was committed before this call.
-    pub(crate) async fn view_latest<A: Action, R>(
+    pub(crate) async fn view_latest<R>(
         &self,
-        _by: &Authorized<A>,
+        _by: &AuthorizedCaller,
         f: impl FnOnce(&State) -> R,
     ) -> Result<R, Status> {
         self.replica.read_latest(f).await.map_err(|error| unavailable(&error))
@@ -434,14 +436,14 @@ impl Manager {
     }
 
     /// Reads the replicated state. No command can be applied until `f` returns.
-    pub(crate) fn view<A: Action, R>(&self, _by: &Authorized<A>, f: impl FnOnce(&State) -> R) -> R {
+    pub(crate) fn view<R>(&self, _by: &AuthorizedCaller, f: impl FnOnce(&State) -> R) -> R {
         self.replica.read(f)
     }
 
     /// As [`Self::view`], but `f` sees only what is in the operator's scope.
-    pub(crate) fn read_scoped<A: Action<Subject = OperatorSubject>, R>(
+    pub(crate) fn read_scoped<R>(
         &self,
-        by: &Authorized<A>,
+        by: &AuthorizedOperator,
         f: impl FnOnce(ScopedState<'_>) -> R,
     ) -> R {
         self.replica.read(|state| f(state.scoped_to(by.scope())))
@@ -452,9 +454,9 @@ impl Manager {
     ///
     /// An object that exists during the whole call is in the answer exactly once. If the state
     /// changes during the call, some objects are shown as before the change and others as after it.
-    pub(crate) async fn list_paged<A: Action<Subject = OperatorSubject>, I: Copy, R>(
+    pub(crate) async fn list_paged<I: Copy, R>(
         &self,
-        by: &Authorized<A>,
+        by: &AuthorizedOperator,
         next_page: impl Fn(ScopedState<'_>, Option<I>) -> Vec<(I, R)>,
     ) -> Vec<R> {
         let mut objects = Vec::new();
@@ -471,9 +473,9 @@ impl Manager {
 
     /// As [`Self::view`], but `f` also gets the cluster's settings. Fails if this manager does
     /// not have them yet.
-    pub(crate) fn view_cluster<A: Action, R>(
+    pub(crate) fn view_cluster<R>(
         &self,
-        by: &Authorized<A>,
+        by: &AuthorizedCaller,
         f: impl FnOnce(&State, &Cluster) -> Result<R, Status>,
     ) -> Result<R, Status> {
         self.view(by, |state| match state.cluster() {
@@ -497,19 +499,15 @@ impl Manager {
 
     /// Whether another manager's state differs from the state that this manager had after the same
     /// log entry. `None` if this manager does not know.
-    pub(crate) fn differs<A: Action>(
-        &self,
-        _by: &Authorized<A>,
-        other: StateDigest,
-    ) -> Option<bool> {
+    pub(crate) fn differs(&self, _by: &AuthorizedCaller, other: StateDigest) -> Option<bool> {
         self.replica.differs(other)
     }
 
     /// Waits until this manager has applied the log entry `index`. Returns `false` if that takes
     /// longer than `timeout`.
-    pub(crate) async fn wait_applied<A: Action>(
+    pub(crate) async fn wait_applied(
         &self,
-        _by: &Authorized<A>,
+        _by: &AuthorizedCaller,
         index: u64,
         timeout: Duration,
     ) -> bool {
@@ -536,10 +534,7 @@ impl Manager {
 
     /// Closes the connections whose certificates are no longer trusted, and returns how many were
     /// closed.
-    pub(crate) async fn close_untrusted_connections<A: Action>(
-        &self,
-        _by: &Authorized<A>,
-    ) -> usize {
+    pub(crate) async fn close_untrusted_connections(&self, _by: &AuthorizedCaller) -> usize {
         let connections = self.connections.clone();
         let tls = self.tls.clone();
         let closed = tokio::task::spawn_blocking(move || connections.untrusted(&tls).close()).await;
@@ -587,7 +582,7 @@ impl Manager {
     }
 
     /// Waits until this manager has every change that was committed before this call.
-    pub(crate) async fn catch_up<A: Action>(&self, _by: &Authorized<A>) -> Result<(), String> {
+    pub(crate) async fn catch_up(&self, _by: &AuthorizedCaller) -> Result<(), String> {
         self.replica.catch_up().await.map_err(|error| error.to_string())
     }
 
@@ -646,23 +641,20 @@ impl Manager {
     }
 
     /// Fails if the caller is an operator who was removed since the authorisation.
-    pub(crate) fn check_still_operator<A: Action>(
-        &self,
-        by: &Authorized<A>,
-    ) -> Result<(), Rejection> {
+    pub(crate) fn check_still_operator(&self, by: &AuthorizedCaller) -> Result<(), Rejection> {
         self.gate.check_still_operator(by.actor())
     }
 
     /// What Raft on this manager reports, such as the leader, the term and the members.
-    pub(crate) fn replica_status<A: Action>(&self, _by: &Authorized<A>) -> RaftStatus {
+    pub(crate) fn replica_status(&self, _by: &AuthorizedCaller) -> RaftStatus {
         self.replica.status()
     }
 
     /// Waits until `predicate` accepts Raft's status. Returns `false` if that takes longer than
     /// `timeout`.
-    pub(crate) async fn wait_raft<A: Action>(
+    pub(crate) async fn wait_raft(
         &self,
-        _by: &Authorized<A>,
+        _by: &AuthorizedCaller,
         timeout: Duration,
         predicate: impl Fn(&RaftStatus) -> bool,
     ) -> bool {

@@ -23,7 +23,7 @@ use tokio_stream::wrappers::ReceiverStream;
 use tonic::Status;
 use tonic::transport::Channel;
 
-use crate::authz::{Action, Authorized};
+use crate::authz::AuthorizedCaller;
 use crate::codec::{problem_out, revision_in, revision_out};
 use crate::manager::Manager;
 use crate::node_poller::POLL_LIMIT;
@@ -204,11 +204,7 @@ impl ClusterSessions {
 
     /// The managers whose secrets or settings differ from those of `manager`. All managers have the
     /// same state after the same log entry, so something has gone wrong.
-    pub(crate) async fn diverged<A: Action>(
-        &self,
-        manager: &Manager,
-        by: &Authorized<A>,
-    ) -> Vec<u64> {
+    pub(crate) async fn diverged(&self, manager: &Manager, by: &AuthorizedCaller) -> Vec<u64> {
         // Others may have applied entries that this manager gets in a moment.
         manager.wait_applied(by, self.max_applied_index(), CATCH_UP_TIMEOUT).await;
         let mut diverged = Vec::new();
@@ -228,10 +224,10 @@ impl ClusterSessions {
 
     /// The managers that answer, but do not apply what another one has applied. `applied_index` is the last log
     /// entry that this manager had applied before it asked the others.
-    pub(crate) async fn lagging<A: Action>(
+    pub(crate) async fn lagging(
         &self,
         manager: &Manager,
-        by: &Authorized<A>,
+        by: &AuthorizedCaller,
         applied_index: u64,
     ) -> Vec<u64> {
         if !manager.wait_applied(by, self.max_applied_index(), CATCH_UP_TIMEOUT).await {

@@ -14,7 +14,7 @@ use keyhole_proto::v1;
 use keyhole_state::{Platform, Rollout, State};
 
 pub(crate) use self::records::sanitize;
-use crate::authz::{Action, Authorized};
+use crate::authz::AuthorizedCaller;
 use crate::manager::Manager;
 use crate::peer_reports::ClusterSessions;
 use crate::{clock, node_reports};
@@ -64,9 +64,9 @@ pub(crate) fn with_silent_nodes(state: &State, rollouts: Vec<Rollout>) -> Vec<Ob
 }
 
 /// Asks the nodes and Kubernetes about those of these services that have a rollout.
-pub(crate) async fn observe<A: Action>(
+pub(crate) async fn observe(
     manager: &Manager,
-    by: &Authorized<A>,
+    by: &AuthorizedCaller,
     services: &[ServiceId],
     purpose: Purpose,
 ) -> Vec<ObservedRollout> {
@@ -75,9 +75,9 @@ pub(crate) async fn observe<A: Action>(
 }
 
 /// Adds the reports of the nodes and of Kubernetes.
-pub(crate) async fn poll<A: Action>(
+pub(crate) async fn poll(
     manager: &Manager,
-    by: &Authorized<A>,
+    by: &AuthorizedCaller,
     mut rollouts: Vec<ObservedRollout>,
     purpose: Purpose,
 ) -> Vec<ObservedRollout> {

@@ -19,7 +19,7 @@ fn rotate(machine: &Machine, value: &str) -> CommandOutput {
 }
 
 /// The arguments `crt=FILE` and `key=FILE` for a new pair that expires in this year.
-fn pair(cluster: &Cluster, year: i32) -> [String; 2] {
+pub(super) fn pair(cluster: &Cluster, year: i32) -> [String; 2] {
     let key = KeyPair::generate().unwrap();
     let mut params = CertificateParams::default();
     params.not_after = rcgen::date_time_ymd(year, 1, 1);
@@ -112,6 +112,27 @@ fn a_certificate_and_key_mismatch_is_detected() {
     assert_eq!(warnings(&[&key2]), 0);
     assert_eq!(warnings(&[&crt1, &key1]), 0);
     assert_eq!(warnings(&["--force", &crt3, &key2]), 1);
+}
+
+#[test]
+#[ignore = "needs root"]
+fn a_key_that_keyhole_cannot_read_is_accepted_with_a_warning() {
+    let cluster = Cluster::start();
+    let [crt, key] = pair(&cluster, 2400);
+    cluster.ok(["secret", "apply", &crt, &key]);
+    cluster.ok(["service", "create", "web", "--secret", "crt", "--secret", "key"]);
+    let dir = cluster.test_env().dir();
+    for new_key in [&["rsa:2048", "-passout", "pass:phrase"][..], &["ed448", "-nodes"]] {
+        let mut openssl = std::process::Command::new("openssl");
+        openssl.args(["req", "-x509", "-subj", "/CN=site", "-keyout", "k", "-out", "c", "-newkey"]);
+        assert!(openssl.args(new_key).current_dir(dir).output().unwrap().status.success());
+        let [crt, key] = [("crt", "c"), ("key", "k")]
+            .map(|(secret, file)| format!("{secret}={}", dir.join(file).display()));
+        let output = cluster.keyhole(["secret", "rotate", &crt, &key]);
+        assert!(output.code == 0 && output.stderr.lines().count() == 1, "{output:?}");
+        assert!(output.stderr.contains("cannot check that the certificate in crt"), "{output:?}");
+        assert!(!cluster.ok(["status"]).contains("MISMATCH"));
+    }
 }
 
 #[test]

@@ -487,6 +487,38 @@ fn force_json_and_pipes_skip_confirmation() {
     assert_eq!(cluster.ok(["service", "rm", "three"]), "three\n");
 }
 
+#[test]
+#[ignore = "needs root"]
+fn an_expired_certificate_needs_confirmation() {
+    let cluster = Cluster::start();
+    let [expired, _] = super::bad_values::pair(&cluster, 2020);
+    let [good, _] = super::bad_values::pair(&cluster, 2400);
+    let current =
+        || cluster.keyhole(["secret", "inspect", "-f", "{{.CurrentVersion}}", "crt"]).stdout;
+    let question = "The certificate in crt expired on 2020-01-01. Continue?";
+    for command in [
+        format!("secret create {}", expired.replace('=', " ")),
+        format!("secret rotate {}", expired.replace('=', " ")),
+        format!("secret apply {expired}"),
+        "secret rollback crt=1".to_owned(),
+    ] {
+        let before = current();
+        let (shown, done) = run_with_confirmation(&cluster, &command, "\n");
+        assert!(!done && shown.contains(question), "{command}: {shown}");
+        assert_eq!(current(), before, "{command}");
+        let (shown, done) = run_with_confirmation(&cluster, &command, "y\n");
+        assert!(done && current() != before, "{command}: {shown}");
+        cluster.ok(["secret", "rotate", &good]);
+    }
+
+    let warning = "warning: the certificate in crt expired on 2020-01-01";
+    let (shown, done) =
+        run_with_confirmation(&cluster, &format!("secret rotate --force {expired}"), "");
+    assert!(done && !shown.contains("Continue"), "{shown}");
+    let script = cluster.keyhole(["secret", "rotate", &expired]);
+    assert!(script.code == 0 && script.stderr.contains(warning), "{script:?}");
+}
+
 /// Forgetting the previous CA locks out every machine that has no new certificate.
 #[test]
 #[ignore = "needs root"]

@@ -84,6 +84,7 @@ async fn execute(operator: &Operator, name: &str, input: Input) -> Result<Output
                 reason: String::new(),
                 trial: 0,
                 force: false,
+                ask: false,
             };
             Output::Version(operator.api().rollback_secret(request).await?.into_inner().version)
         }

@@ -7,6 +7,7 @@
 //!   constraint `node.hostname!=GOLDEN`.
 //! - `absent-manager` is at level 2, and has a second manager that has no vote and does not run.
 
+use std::collections::BTreeSet;
 use std::process::Command;
 use std::sync::Arc;
 
@@ -101,4 +102,53 @@ fn restarts_are_suspended_until_every_manager_is_upgraded() {
 
     remove_absent_manager(cluster);
     job.wait();
+}
+
+#[test]
+#[ignore = "needs root"]
+fn expiry_dates_survive_the_raise_to_level_4_and_a_restore() {
+    let mut cluster = old_cluster("absent-manager");
+    remove_absent_manager(&cluster);
+    let write = |verb, year: u32, value: &[u8]| {
+        cluster
+            .ok_with(["secret", verb, "--expires", &format!("{year}-01-01"), "token", "-"], value);
+    };
+    write("create", 2401, b"one");
+    write("rotate", 2402, b"two");
+    write("rotate", 2400, b"three");
+    write("apply", 2403, b"three");
+    cluster.ok(["cluster", "update", "--level", "4"]);
+    write("rotate", 2400, b"four");
+    write("apply", 2404, b"four");
+    write("rotate", 2405, b"five");
+    cluster.ok(["cluster", "rotate-keys", "--wait"]);
+
+    let dir = cluster.test_env().dir().to_owned();
+    let [phrase, backup, data] =
+        ["phrase", "backup.age", "m"].map(|name| dir.join(name).display().to_string());
+    std::fs::write(&phrase, "correct horse battery staple").unwrap();
+    cluster.ok(["cluster", "backup", "--passphrase-file", &phrase, &backup]);
+    cluster.stop(rustix::process::Signal::TERM);
+    std::fs::remove_dir_all(&data).unwrap();
+    cluster.ok([
+        "cluster",
+        "restore",
+        "--passphrase-file",
+        &phrase,
+        "--from",
+        &backup,
+        "--data-dir",
+        &data,
+    ]);
+    let restored = Cluster::start_on(cluster.test_env().clone());
+
+    let shown = restored.ok(["secret", "inspect", "token"]);
+    let years: Vec<&str> =
+        shown.match_indices("-01-01T00").map(|(at, _)| &shown[at - 4..at]).collect();
+    assert_eq!(
+        BTreeSet::from_iter(years),
+        ["2401", "2402", "2403", "2404", "2405"].into(),
+        "{shown}"
+    );
+    assert!(!shown.contains("keyhole.expires"), "{shown}");
 }

@@ -116,7 +116,12 @@ fn steps() -> impl Strategy<Value = Step> {
 }
 
 fn sealed(len: u16) -> SealedValue {
-    SealedValue { epoch: 1, salt: [0; 32], ciphertext: vec![0; usize::from(len) + 16] }
+    SealedValue {
+        epoch: 1,
+        salt: [0; 32],
+        ciphertext: vec![0; usize::from(len) + 16],
+        expires_at: None,
+    }
 }
 
 fn requests(grants: &[Granted]) -> Vec<GrantRequest> {

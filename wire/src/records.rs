@@ -8,7 +8,7 @@ use keyhole_domain::{
     AssignedGrant, AssignedTask, FileMode, GrantId, Revision, TaskId, UpdateConfig, ValueKey,
     Version,
 };
-use keyhole_domain::{HoldKind, OnRotate, Verdict};
+use keyhole_domain::{HoldKind, OnRotate};
 use keyhole_proto::v1;
 
 /// A message with an invalid field.
@@ -154,13 +154,5 @@ pub fn hold_kind_from_proto(holder: &v1::Holder) -> HoldKind {
         Ok(v1::HoldKind::InitContainer) => HoldKind::InitContainer,
         Ok(v1::HoldKind::Variable) => HoldKind::Variable,
         Ok(v1::HoldKind::Read | v1::HoldKind::Open) | Err(_) => HoldKind::Open,
-    }
-}
-
-pub fn verdict_to_proto(verdict: Verdict) -> v1::Verdict {
-    match verdict {
-        Verdict::No => v1::Verdict::No,
-        Verdict::Unknown => v1::Verdict::NotKnown,
-        Verdict::Yes => v1::Verdict::Yes,
     }
 }

@@ -1,5 +1,6 @@
-//! Truncates error messages to fit into a gRPC status, and maps status codes to their names.
+//! Fits errors and questions into a gRPC status, and maps status codes to their names.
 
+use tonic::metadata::MetadataValue;
 use tonic::{Code, Status};
 
 /// The longest error message, in bytes. The message is sent percent-encoded in a header, where it
@@ -26,6 +27,22 @@ pub fn truncate_status(status: Status) -> Status {
         return status;
     }
     Status::new(status.code(), truncate_message(status.message().to_owned()))
+}
+
+const QUESTION_KEY: &str = "keyhole-question";
+
+/// The answer to a request with `ask`: nothing was changed, because `doubt` suggests a mistake. The
+/// caller may repeat the request without `ask`.
+#[must_use]
+pub fn question(doubt: String) -> Status {
+    let mut status = Status::failed_precondition(truncate_message(doubt));
+    status.metadata_mut().insert(QUESTION_KEY, MetadataValue::from_static("1"));
+    status
+}
+
+#[must_use]
+pub fn is_question(status: &Status) -> bool {
+    status.metadata().contains_key(QUESTION_KEY)
 }
 
 /// The name of a code in gRPC's documentation, such as `NOT_FOUND`.

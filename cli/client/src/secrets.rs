@@ -9,9 +9,10 @@ use keyhole_proto::v1::rotate_secrets_request::Item as SealedItem;
 use keyhole_rotator::stores::walk::NamedItem;
 use keyhole_secmem::SecretBytes;
 use keyhole_terminal::failure::Failure;
+use keyhole_wire::task_status::judge_for_older_manager;
 use tonic::Status;
 
-use crate::manager::ManagerClient;
+use crate::manager::{ManagerClient, object_request};
 use crate::seal::{SealPurpose, SealRecipient};
 
 /// What [`apply`] did to a secret.
@@ -101,6 +102,16 @@ pub fn result_lines(changed: &[v1::SecretChanged]) -> String {
     results.map(|result| format!("{}: version {}\n", result.name, result.version)).collect()
 }
 
+/// Which task has which version of a secret.
+pub async fn status(
+    manager: &mut ManagerClient,
+    secret: &str,
+) -> Result<v1::SecretDelivery, Status> {
+    let mut status = manager.api.secret_status(object_request(secret)).await?.into_inner();
+    judge_for_older_manager(&mut status);
+    Ok(status)
+}
+
 /// The health of the services that received these secrets.
 pub async fn rollouts(
     manager: &mut ManagerClient,
@@ -122,8 +133,16 @@ pub async fn apply<V: Borrow<SecretBytes>>(
         manager.require_level(min_level::TEMPLATES, "a template").await?;
     }
     let items = seal(&manager.seal_recipient().await?, SealPurpose::Apply, items)?;
-    let to_failure = refusal_for(&items);
-    let applied = manager.api.apply_secrets(v1::ApplySecretsRequest { items, ..request }).await;
+    apply_sealed(manager, v1::ApplySecretsRequest { items, ..request }).await
+}
+
+/// As [`apply`], for a request that has its sealed items.
+pub async fn apply_sealed(
+    manager: &mut ManagerClient,
+    request: v1::ApplySecretsRequest,
+) -> Result<Vec<AppliedSecret>, Failure> {
+    let to_failure = refusal_for(&request.items);
+    let applied = manager.api.apply_secrets(request).await;
     Ok(applied
         .map_err(to_failure)?
         .into_inner()

@@ -371,8 +371,8 @@ impl<'a> Reconciler<'a> {
             name: name.to_owned(),
             labels,
             value,
-            expires_at: 0,
             allow_empty: true,
+            ..Default::default()
         };
         Ok(self.manager.api.create_secret(request).await.map_err(failure_about(name))?.into_inner())
     }

@@ -147,6 +147,7 @@ async fn create(session: &DockerSession, body: Body) -> Result<Response, Failure
     let value =
         value.ok_or_else(|| refused(&format!("secret {name} has no value: set the Data field")))?;
     let created = Reconciler::connect(session).await?.create_secret(&name, labels, &value).await?;
+    created.warnings.iter().for_each(|warning| session.warn(warning));
     Ok(json_response(StatusCode::CREATED, &json!({"ID": created.id})))
 }
 

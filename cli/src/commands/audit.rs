@@ -3,7 +3,6 @@
 //! [`keyhole_manager::audit`] defines what a valid log is. This module is only the command line.
 
 mod options;
-pub(crate) mod query;
 mod tail;
 mod verify;
 
@@ -11,13 +10,11 @@ use std::path::{Path, PathBuf};
 
 use clap::{Args, Subcommand};
 use keyhole_client::options::global::GlobalOptions;
+use keyhole_commands::{AuditQueryCommand, OperatorRequest, block_on};
 use keyhole_manager::audit::files;
-use keyhole_proto::v1::AuditKind;
 use keyhole_terminal::console::Console;
 use keyhole_terminal::failure::Failure;
-use keyhole_terminal::help;
 pub(crate) use options::AuditOptions;
-use query::{AuditExposedArgs, AuditSearchArgs};
 use tail::AuditTailArgs;
 use verify::AuditVerifyArgs;
 
@@ -26,26 +23,8 @@ const DATA_DIR: &str = "/var/lib/keyhole/manager";
 /// The commands below `keyhole audit`.
 #[derive(Debug, Subcommand)]
 pub(crate) enum AuditCommand {
-    /// List who changed what
-    #[command(after_help = help::list("Examples:\n  \
-        keyhole audit changes --secret db_password\n  \
-        keyhole audit changes --actor ann --since 7d", &query::CHANGES))]
-    Changes(AuditSearchArgs),
-    /// List which programs have read which versions
-    #[command(after_help = help::list("Examples:\n  \
-        keyhole audit reads --secret db_password --since 7d\n  \
-        keyhole audit reads --node alpha --format json", &query::READS))]
-    Reads(AuditSearchArgs),
-    /// List the secret versions that were exposed to a node, a service or an operator
-    #[command(after_help = help::list("Examples:\n  \
-        keyhole audit exposed --node alpha --since 30d\n  \
-        keyhole audit exposed --operator ann", &query::EXPOSED))]
-    Exposed(AuditExposedArgs),
-    /// List grants that are not in use and have not been read for 30 days
-    #[command(after_help = help::list("Examples:\n  \
-        keyhole audit unused\n  \
-        keyhole audit unused --service web --since 90d", &query::UNUSED))]
-    Unused(AuditSearchArgs),
+    #[command(flatten)]
+    Query(AuditQueryCommand),
     /// Check the audit log for changed, removed, added or truncated lines
     #[command(after_help = "Examples:\n  \
         keyhole audit verify                                  # this machine's manager\n  \
@@ -70,18 +49,11 @@ struct AuditSource {
 }
 
 impl AuditCommand {
-    pub(crate) async fn run(
-        self,
-        global: &GlobalOptions,
-        console: &mut Console,
-    ) -> Result<(), Failure> {
+    pub(crate) fn run(self, global: &GlobalOptions, console: &mut Console) -> Result<(), Failure> {
         match self {
-            Self::Verify(verify) => verify.run(global, console).await,
-            Self::Tail(tail) => tail.run(global, console).await,
-            Self::Changes(search) => search.run(AuditKind::Changes, global, console).await,
-            Self::Reads(search) => search.run(AuditKind::Reads, global, console).await,
-            Self::Unused(search) => search.run(AuditKind::Unused, global, console).await,
-            Self::Exposed(exposed) => exposed.run(global, console).await,
+            Self::Verify(verify) => block_on(verify.run(global, console)),
+            Self::Tail(tail) => block_on(tail.run(global, console)),
+            Self::Query(query) => OperatorRequest::Audit(query).run(global, console),
         }
     }
 }

@@ -23,6 +23,7 @@ use clap::Args;
 use keyhole_client::manager::ManagerClient;
 use keyhole_client::options::global::GlobalOptions;
 use keyhole_client::options::host::ManagerAddress;
+use keyhole_commands::ui::UiServer;
 use keyhole_domain::SecretName;
 use keyhole_node_fs::kernel::mountinfo;
 use keyhole_node_fs::serve::requirements;
@@ -32,7 +33,6 @@ use keyhole_terminal::console::Console;
 use keyhole_terminal::failure::Failure;
 use tokio::time::Instant;
 
-use crate::commands::ui::UiServer;
 use environment::DevEnvironment;
 pub(crate) use processes::DevPartArgs;
 use processes::{DevDaemons, keyhole};

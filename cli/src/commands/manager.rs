@@ -1,7 +1,6 @@
 //! `keyhole manager`: `run` runs this machine's manager in the foreground. The other commands
 //! manage the managers of the cluster.
 
-pub(crate) mod admin;
 mod next_start;
 pub(crate) mod sandbox;
 mod unit;
@@ -13,6 +12,7 @@ use std::time::Duration;
 use clap::{Args, Subcommand};
 use keyhole_client::options::global::GlobalOptions;
 use keyhole_client::options::host::{UNIT_DATA_DIR, host_and_port};
+use keyhole_commands::{ManagerAdminCommand, OperatorRequest};
 use keyhole_manager::app::{self, JoinManager, ManagerConfig};
 use keyhole_manager::kubernetes::KubernetesConfig;
 use keyhole_manager::unlock::UnlockProgram;
@@ -24,7 +24,6 @@ use crate::options::config::{LayeredCommand, UnitEnvironment};
 use crate::options::logs::LogOptions;
 use crate::options::metrics::MetricsOptions;
 use crate::options::unit_file::CommandLine;
-use admin::{ManagerSelection, ManagerTransferLeaderArgs};
 use next_start::PackagedUnit;
 
 /// The commands below `keyhole manager`.
@@ -37,32 +36,8 @@ pub(crate) enum ManagerCommand {
         --data-dir /var/lib/keyhole/manager --listen 10.0.0.2:7070     # on the next machine\n  \
         keyhole manager run --data-dir /var/lib/keyhole/manager --listen 10.0.0.1:7070  # at later starts")]
     Run(Box<ManagerRunArgs>),
-    /// List the managers of the cluster
-    #[command(
-        visible_alias = "list",
-        after_help = keyhole_terminal::help::list("Examples:\n  \
-        keyhole manager ls\n  \
-        keyhole manager ls -f status=unreachable --format '{{.Hostname}} {{.Trouble}}'\n  \
-        keyhole manager ls --wait 3     # after a join or a restart", &admin::COLUMNS)
-    )]
-    Ls(admin::ManagerLsArgs),
-    /// Promote non-voting managers to voters
-    #[command(after_help = "Examples:\n  keyhole manager promote manager-3")]
-    Promote(ManagerSelection),
-    /// Demote managers to non-voters, which still replicate the data
-    #[command(after_help = "Examples:\n  \
-        keyhole manager demote manager-3\n\n\
-        All managers then re-encrypt their databases with new keys, as with 'keyhole cluster \
-        rotate-store-keys'.")]
-    Demote(ManagerSelection),
-    /// Remove managers from the cluster; each stops once it is notified
-    #[command(visible_alias = "remove", after_help = "Examples:\n  keyhole manager rm manager-3")]
-    Rm(ManagerSelection),
-    /// Transfer leadership to another manager
-    #[command(after_help = "Examples:\n  \
-        keyhole manager transfer-leader\n  \
-        keyhole manager transfer-leader manager-2")]
-    TransferLeader(ManagerTransferLeaderArgs),
+    #[command(flatten)]
+    Admin(ManagerAdminCommand),
 }
 
 /// Arguments of `keyhole manager run`.
@@ -128,31 +103,15 @@ pub(crate) struct ManagerRunArgs {
 }
 
 impl ManagerCommand {
-    /// Runs the manager until it stops if the command is `run`. Returns any other command as `Err`.
-    pub(crate) fn try_run_daemon(
-        self,
-        command_line: CommandLine,
-    ) -> Result<Result<(), Failure>, Self> {
-        match self {
-            Self::Run(options) => Ok(options.run(command_line)),
-            other => Err(other),
-        }
-    }
-
-    /// Runs the commands that send requests to the cluster.
-    pub(crate) async fn run(
+    pub(crate) fn run(
         self,
         global: &GlobalOptions,
         console: &mut Console,
+        command_line: CommandLine,
     ) -> Result<(), Failure> {
         match self {
-            // `try_run_daemon` has already handled this command.
-            Self::Run(_) => Ok(()),
-            Self::Ls(options) => admin::list(&options, global, console).await,
-            Self::Promote(managers) => managers.promote(global, console).await,
-            Self::Demote(managers) => managers.demote(global, console).await,
-            Self::Rm(managers) => managers.remove(global, console).await,
-            Self::TransferLeader(transfer) => transfer.run(global, console).await,
+            Self::Run(options) => options.run(command_line),
+            Self::Admin(admin) => OperatorRequest::Manager(admin).run(global, console),
         }
     }
 }
@@ -168,7 +127,7 @@ impl ManagerRunArgs {
         if let Some(unit) = PackagedUnit::detect(command_line) {
             config.unit = Some(Arc::new(unit));
         }
-        start(config)
+        app::run(config).map_err(Failure::new)
     }
 
     /// The options with which the packaged unit starts a manager, if it has these variables.
@@ -204,12 +163,4 @@ impl ManagerRunArgs {
             ..defaults
         })
     }
-}
-
-fn start(config: ManagerConfig) -> Result<(), Failure> {
-    let runtime = tokio::runtime::Builder::new_multi_thread()
-        .enable_all()
-        .build()
-        .map_err(|error| Failure::new(format!("cannot start the manager's threads: {error}")))?;
-    runtime.block_on(app::run(config)).map_err(|error| Failure::new(error.to_string()))
 }

@@ -468,10 +468,10 @@ fn to_strings(value: &Value) -> Option<Vec<String>> {
 #[cfg(test)]
 mod tests {
     use clap::CommandFactory;
+    use keyhole_commands::SecretCommand;
 
     use super::*;
     use crate::commands::manager::ManagerCommand;
-    use crate::commands::secret::SecretCommand;
     use crate::parse::args::{Cli, Command as Verb};
 
     fn layered(toml: &str, argv: &[&str]) -> Result<LayeredCommand, String> {

@@ -2,14 +2,12 @@
 
 use clap::{Args, Parser, Subcommand};
 use keyhole_client::options::global::GlobalOptions;
+use keyhole_commands::{
+    ContextCommand, OperatorCommand, SecretCommand, ServiceCommand, status, ui,
+};
 
 use crate::commands::audit::AuditCommand;
 use crate::commands::cluster::ClusterCommand;
-use crate::commands::context::ContextCommand;
-use crate::commands::operator::OperatorCommand;
-use crate::commands::secret::SecretCommand;
-use crate::commands::service::ServiceCommand;
-use crate::commands::status;
 use crate::commands::{dev, docker, launcher, manager, node, rotator, run, task};
 use crate::parse::{complete, man};
 
@@ -62,8 +60,8 @@ pub(crate) enum Command {
     #[command(after_help = status::help())]
     Status(status::StatusArgs),
     /// Browse secrets, services and nodes in a read-only web UI
-    #[command(after_help = crate::commands::ui::EXAMPLES)]
-    Ui(crate::commands::ui::UiArgs),
+    #[command(after_help = ui::EXAMPLES)]
+    Ui(ui::UiArgs),
     /// Create, rotate and remove secrets
     #[command(subcommand)]
     Secret(SecretCommand),

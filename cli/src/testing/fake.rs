@@ -421,7 +421,7 @@ impl Operator for FakeManager {
         let program = "ja\x1bva".to_owned();
         let holder = Holder { version: 1, at, program, pid: 7, ..Default::default() };
         let reads = Some(SecretReads { version: 1, holders: vec![holder], ..Default::default() });
-        let old = TaskDelivery { reads, ..delivery('y', 2, true) };
+        let old = TaskDelivery { reads, outdated: Verdict::Yes.into(), ..delivery('y', 2, true) };
         Ok(Response::new(SecretDelivery {
             id: id('a'),
             name: "db10".to_owned(),

@@ -2,7 +2,7 @@
 
 use keyhole_proto::v1::DeliveryProgress;
 
-use crate::testing::{FakeManager, keyhole, keyhole_with};
+use crate::testing::{FakeManager, assert_snapshot, keyhole, keyhole_with};
 
 fn file_with(contents: &str) -> tempfile::NamedTempFile {
     let file = tempfile::NamedTempFile::new().unwrap();
@@ -13,12 +13,7 @@ fn file_with(contents: &str) -> tempfile::NamedTempFile {
 #[test]
 fn secrets_are_listed_in_natural_order_as_docker_does() {
     let ran = keyhole(&["secret", "ls"]);
-    assert_eq!(
-        ran.out,
-        "ID                          NAME      VERSION   CREATED         UPDATED\n\
-         bbbbbbbbbbbbbbbbbbbbbbbbb   db2       1         2 minutes ago   2 minutes ago\n\
-         aaaaaaaaaaaaaaaaaaaaaaaaa   db10      3         2 minutes ago   Less than a second ago\n"
-    );
+    assert_snapshot("secret-ls", &ran.out);
     assert_eq!((ran.err.as_str(), ran.code), ("", 0));
 }
 
@@ -44,56 +39,12 @@ fn inspect_matches_dockers_shape_and_continues_after_a_missing_secret() {
     let ran = keyhole(&["secret", "inspect", "none", "db10"]);
     assert_eq!(ran.err, "keyhole: secret none not found\n  to list secrets: keyhole secret ls\n");
     assert_eq!(ran.code, 1);
-    assert_eq!(
-        ran.out,
-        r#"[
-    {
-        "ID": "aaaaaaaaaaaaaaaaaaaaaaaaa",
-        "Version": {
-            "Index": 12
-        },
-        "CreatedAt": "2023-11-14T22:13:20.000000000Z",
-        "UpdatedAt": "2023-11-14T22:14:20.000000000Z",
-        "Spec": {
-            "Name": "db10",
-            "Labels": {
-                "env": "prod"
-            }
-        },
-        "CurrentVersion": 2,
-        "Versions": [
-            {
-                "Version": 1,
-                "CreatedAt": "2023-11-14T22:13:20.000000000Z",
-                "Size": 32,
-                "Current": false,
-                "Pinned": true
-            },
-            {
-                "Version": 2,
-                "CreatedAt": "2023-11-14T22:14:20.000000000Z",
-                "Size": 32,
-                "Current": true,
-                "Pinned": false
-            }
-        ],
-        "Services": [
-            "web"
-        ]
-    }
-]
-"#
-    );
+    assert_snapshot("secret-inspect", &ran.out);
     let ran = keyhole(&["secret", "inspect", "--format", "{{.Value}}", "db10"]);
     assert!(ran.err.contains("valid fields are ID, Version, CreatedAt"), "{}", ran.err);
     assert_eq!(ran.code, 2);
     let ran = keyhole(&["secret", "inspect", "--pretty", "db10"]);
-    assert_eq!(
-        ran.out,
-        "ID:          aaaaaaaaaaaaaaaaaaaaaaaaa\nName:        db10\nVersion:     2\n\
-         Created at:  2023-11-14T22:13:20.000000000Z\nUpdated at:  2023-11-14T22:14:20.000000000Z\n\
-         Labels:\n - env=prod\nServices:\n - web\n"
-    );
+    assert_snapshot("secret-inspect-pretty", &ran.out);
 }
 
 #[test]
@@ -200,12 +151,7 @@ fn rm_continues_after_an_error_and_then_fails() {
     let fake = FakeManager::new();
     let ran = keyhole_with(&fake, &["secret", "rm", "a", "db10", "b"]);
     assert_eq!(ran.out, "a\nb\n");
-    assert_eq!(
-        ran.err,
-        "keyhole: secret 'db10' is in use by the following service(s): web; remove it from them first\n  \
-         keyhole service update --secret-rm db10 web\n  \
-         Running tasks lose a file as soon as its grant is removed.\n"
-    );
+    assert_snapshot("secret-rm-error", &ran.err);
     assert_eq!(ran.code, 1);
     let ran = keyhole(&["--output", "json", "secret", "history", "none"]);
     assert_eq!(
@@ -255,26 +201,10 @@ fn apply_says_what_was_done_to_each_secret() {
 
 #[test]
 fn history_and_status_show_versions() {
-    assert_eq!(
-        keyhole(&["secret", "history", "db10"]).out,
-        "VERSION   CREATED              SIZE      CURRENT   PINNED\n\
-         2         About a minute ago   32B       yes       no\n\
-         1         2 minutes ago        32B       no        yes\n"
-    );
+    assert_snapshot("secret-history", &keyhole(&["secret", "history", "db10"]).out);
     let ran = keyhole(&["secret", "status", "db10"]);
-    assert_eq!(
-        ran.out,
-        "TASK           SERVICE   NODE      VERSION   ENTITLED   STATE         LAST READ                                         USES\n\
-         xxxxxxxxxxxx   web       alpha     3         3          unknown       unknown: the manager is too old to report reads   ?\n\
-         yyyyyyyyyyyy   web       alpha     2         3          behind        version 1, 2 minutes ago: ja va, pid 7            1\n\
-         zzzzzzzzzzzz   web       alpha     -         3          unreachable   unknown                                           ?\n"
-    );
-    assert_eq!(
-        ran.err,
-        "db10: 2 of 3 tasks may not have version 3 yet; 1 of 3 tasks still uses an old one\n\
-         To update web on alpha:\n  now:     reload or restart the program\n  \
-         always:  let Keyhole notify it; see --on-rotate in 'keyhole service update --help'\n"
-    );
+    assert_snapshot("secret-status", &ran.out);
+    assert_snapshot("secret-status-error", &ran.err);
 }
 
 #[test]
@@ -319,26 +249,14 @@ fn a_service_is_inspected_with_its_grants_and_a_warning() {
 
 #[test]
 fn tasks_are_listed_live_first_with_the_reason_on_one_line() {
-    assert_eq!(
-        keyhole(&["service", "ps", "web"]).out,
-        "ID             NAME               NODE      DESIRED STATE   CURRENT STATE                 ERROR\n\
-         uuuuuuuuuuuu   web.uuuuuuuuuuuu   alpha     Running         Rejected 2 minutes ago        node alpha does \
-         not meet node.labels.zone==eu\n\
-         vvvvvvvvvvvv   web.vvvvvvvvvvvv   alpha     Running         Running 2 minutes ago\n\
-         tttttttttttt   web.tttttttttttt   alpha     Shutdown        Complete about a minute ago\n"
-    );
+    assert_snapshot("service-ps", &keyhole(&["service", "ps", "web"]).out);
     let quiet = keyhole(&["node", "ps", "-q", "-f", "desired-state=running", "alpha"]);
     assert_eq!(quiet.out, format!("{}\n", "v".repeat(25)));
 }
 
 #[test]
 fn nodes_are_listed_as_docker_does() {
-    assert_eq!(
-        keyhole(&["node", "ls"]).out,
-        "ID                          HOSTNAME   STATUS    AVAILABILITY   MANAGER STATUS   ENGINE VERSION   REVISION\n\
-         nnnnnnnnnnnnnnnnnnnnnnnnn   alpha      Ready     Active                          0.1.0            1.57\n\
-         ooooooooooooooooooooooooo   beta       Down      Active                                           -\n"
-    );
+    assert_snapshot("node-ls", &keyhole(&["node", "ls"]).out);
     assert_eq!(
         keyhole(&["node", "ls", "-f", "status=down", "--format", "{{.Hostname}}"]).out,
         "beta\n"
@@ -358,12 +276,7 @@ fn nodes_are_listed_as_docker_does() {
 
 #[test]
 fn managers_are_listed_with_their_problems() {
-    assert_eq!(
-        keyhole(&["manager", "ls"]).out,
-        "ID                          HOSTNAME    STATUS      ROLE      ADDRESS         BEHIND    VERSION   TROUBLE\n\
-         mmmmmmmmmmmmmmmmmmmmmmmmm   manager-1   Leader      Voter     10.0.0.1:7070   0         0.2.0\n\
-         ppppppppppppppppppppppppp   manager-2   Reachable   Learner   10.0.0.2:7070   1700      0.1.0     it is catching up\n"
-    );
+    assert_snapshot("manager-ls", &keyhole(&["manager", "ls"]).out);
     let learners = ["manager", "ls", "-q", "-f", "role=learner"];
     assert_eq!(keyhole(&learners).out, format!("{}\n", "p".repeat(25)));
     let ran = keyhole(&["manager", "promote", "manager-2"]);

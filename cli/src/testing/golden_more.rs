@@ -1,7 +1,7 @@
 //! More tests that compare whole outputs: each table also as JSON, and each `inspect` in its three
 //! formats.
 
-use crate::testing::{FakeManager, keyhole, keyhole_with};
+use crate::testing::{FakeManager, assert_snapshot, keyhole, keyhole_with};
 
 fn out(args: &[&str]) -> String {
     let ran = keyhole(args);
@@ -150,53 +150,8 @@ fn lists_support_dockers_formats_and_filters() {
 
 #[test]
 fn services_are_inspected_in_three_forms() {
-    assert_eq!(
-        out(&["service", "inspect", "web"]),
-        r#"[
-    {
-        "ID": "sssssssssssssssssssssssss",
-        "Version": {
-            "Index": 14
-        },
-        "CreatedAt": "2023-11-14T22:13:20.000000000Z",
-        "UpdatedAt": "2023-11-14T22:13:20.000000000Z",
-        "Spec": {
-            "Name": "web",
-            "Labels": {
-                "tier": "front"
-            },
-            "Secrets": [
-                {
-                    "File": {
-                        "Name": "db/password",
-                        "UID": "33",
-                        "GID": "33",
-                        "Mode": 256
-                    },
-                    "SecretID": "aaaaaaaaaaaaaaaaaaaaaaaaa",
-                    "SecretName": "db10",
-                    "PinnedVersion": 1,
-                    "GrantID": 7,
-                    "Reads": "once"
-                }
-            ],
-            "Constraints": [],
-            "Pods": [],
-            "UpdateConfig": null
-        },
-        "PreviousSpec": null,
-        "RunningTasks": 2,
-        "Retained": []
-    }
-]
-"#
-    );
-    assert_eq!(
-        out(&["service", "inspect", "--pretty", "web"]),
-        "ID:          sssssssssssssssssssssssss\nName:        web\nTasks:       2\n\
-         Created at:  2023-11-14T22:13:20.000000000Z\nUpdated at:  2023-11-14T22:13:20.000000000Z\n\
-         Labels:\n - tier=front\nSecrets:\n - db10 as db/password (uid 33, gid 33, mode 0400, version 1)\n"
-    );
+    assert_snapshot("service-inspect", &out(&["service", "inspect", "web"]));
+    assert_snapshot("service-inspect-pretty", &out(&["service", "inspect", "--pretty", "web"]));
     assert_eq!(
         out(&[
             "service",
@@ -211,43 +166,8 @@ fn services_are_inspected_in_three_forms() {
 
 #[test]
 fn nodes_are_inspected_in_three_forms() {
-    assert_eq!(
-        out(&["node", "inspect", "alpha"]),
-        r#"[
-    {
-        "ID": "nnnnnnnnnnnnnnnnnnnnnnnnn",
-        "Version": {
-            "Index": 3
-        },
-        "CreatedAt": "2023-11-14T22:13:20.000000000Z",
-        "Spec": {
-            "Labels": {
-                "zone": "eu"
-            },
-            "Availability": "active"
-        },
-        "Description": {
-            "Hostname": "alpha",
-            "Engine": {
-                "EngineVersion": "0.1.0"
-            }
-        },
-        "Status": {
-            "State": "ready",
-            "Addr": "10.0.0.7:51000"
-        },
-        "Revision": "1.57",
-        "Tasks": 1
-    }
-]
-"#
-    );
-    assert_eq!(
-        out(&["node", "inspect", "--pretty", "alpha"]),
-        "ID:            nnnnnnnnnnnnnnnnnnnnnnnnn\nHostname:      alpha\n\
-         Joined at:     2023-11-14T22:13:20.000000000Z\nStatus:        Ready\nAvailability:  Active\n\
-         Address:       10.0.0.7:51000\nVersion:       0.1.0\nRevision:      1.57\nTasks:         1\nLabels:\n - zone=eu\n"
-    );
+    assert_snapshot("node-inspect", &out(&["node", "inspect", "alpha"]));
+    assert_snapshot("node-inspect-pretty", &out(&["node", "inspect", "--pretty", "alpha"]));
     assert_eq!(
         out(&["node", "inspect", "-f", "{{json .Spec}}", "alpha"]),
         "{\"Labels\":{\"zone\":\"eu\"},\"Availability\":\"active\"}\n"
@@ -287,44 +207,8 @@ fn cluster_and_node_commands_print_their_status() {
     assert_eq!(out(&["cluster", "update", "--autolock", "false"]).lines().count(), 1);
     assert_eq!(out(&["cluster", "rotate-store-keys", "--wait"]), "store keys 2\n");
     assert!(out(&["cluster", "shred"]).starts_with("shredding; "));
-    assert_eq!(
-        out(&["cluster", "status"]),
-        "ID:              ccccccccccccccccccccccccc\n\
-         Health:          ok\n\
-         Created at:      2023-11-14T22:13:20.000000000Z\n\
-         Level:           1\n\
-         Revision:        1.60\n\
-         Raft:            term 1, last log 61, snapshot at 50\n\
-         Secrets:         2 (96B of 1.074GB)\n\
-         Services:        1\n\
-         Nodes:           2 (1 connected)\n\
-         Unconstrained:   allow\n\
-         Key epoch:       1, created 2 minutes ago\n\
-         Autolock:        on\n\
-         Certificates:    valid for 1day\n\
-         This manager's:  expires in 24 hours\n\
-         CA:              created 2 minutes ago, expires in 19 years\n\
-         Last backup:     2023-11-14T22:13:20.000000000Z, before the root CA changed: nodes would not trust a \
-         cluster restored from it; create a new backup\n\
-         Refused:         3 requests since this manager started\n\
-         Shredding:       waits for manager-2 at 10.0.0.2:7070\n\
-         Managers:\n - mmmmmmmmmmmmmmmmmmmmmmmmm manager-1 at 10.0.0.1:7070 (member 1, voter, leader, 0 behind, \
-         audit log checkpoint at line 44 2 minutes ago, database key created 2 minutes ago)\n \
-         - ppppppppppppppppppppppppp manager-2 at 10.0.0.2:7070 (member 2, learner, reachable, 1700 behind); it is \
-         catching up; its database does not use the new keys yet\n"
-    );
-    assert_eq!(
-        out(&["node", "status"]),
-        "ID:             nnnnnnnnnnnnnnnnnnnnnnnnn\n\
-         Cluster:        ccccccccccccccccccccccccc\n\
-         Manager:        none; tasks keep their secrets (10.0.0.1:7070: Connection refused)\n\
-         Revision:       1.57\n\
-         Mount:          /run/secrets\n\
-         Tasks:          2\n\
-         Worker starts:  1\n\
-         Certificate:    expires in 58 minutes\n\
-         Version:        1.2.3\n"
-    );
+    assert_snapshot("cluster-status", &out(&["cluster", "status"]));
+    assert_snapshot("node-status", &out(&["node", "status"]));
     assert_eq!(
         out(&["node", "status", "-f", "json"]),
         format!(
@@ -338,13 +222,7 @@ fn cluster_and_node_commands_print_their_status() {
 
 #[test]
 fn local_tasks_are_listed_added_and_removed() {
-    assert_eq!(
-        out(&["task", "ls"]),
-        "ID             SERVICE   STATE      SINCE           FILES             CGROUP                     ERROR\n\
-         tttttttttttt   web2      Rejected   2 minutes ago   db/password,key   /sys/fs/cgroup/keyhole/x   node alpha \
-         does not meet node.labels.zone==eu\n\
-         vvvvvvvvvvvv   web10     Running    2 minutes ago   db/password,key   /sys/fs/cgroup/keyhole/x\n"
-    );
+    assert_snapshot("task-ls", &out(&["task", "ls"]));
     assert_eq!(
         out(&["task", "add", "--service", "web", "--pid", "7"]),
         format!("{}\n", "t".repeat(25))

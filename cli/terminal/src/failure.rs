@@ -10,7 +10,7 @@ use std::io;
 
 use keyhole_domain::SecretName;
 use keyhole_wire::http2;
-use keyhole_wire::status::code_name;
+use keyhole_wire::status::{code_name, is_question};
 use tonic::{Code, Status};
 
 use crate::text::printable;
@@ -23,6 +23,8 @@ pub struct Failure {
     message: String,
     /// Whether the request may have been executed although no response arrived.
     is_outcome_unknown: bool,
+    /// Whether the manager wants a person to confirm the request.
+    is_question: bool,
     /// Further lines, printed below the message.
     details: Vec<String>,
     name: Option<String>,
@@ -86,6 +88,7 @@ impl Failure {
             kind,
             message: redact_keys(&message),
             is_outcome_unknown: false,
+            is_question: false,
             details: Vec::new(),
             name: None,
         }
@@ -100,6 +103,11 @@ impl Failure {
     /// What went wrong, without the advice for a change whose outcome is unknown.
     pub fn cause(&self) -> &str {
         &self.message
+    }
+
+    /// What a person has to confirm, if that is why the request has failed.
+    pub fn question(&self) -> Option<&str> {
+        self.is_question.then_some(&self.message)
     }
 
     pub fn details(&self) -> &[String] {
@@ -223,7 +231,10 @@ impl From<Status> for Failure {
         let kind = Kind::Status(status.code());
         match lost_response_cause(&status) {
             Some(cause) => Self { is_outcome_unknown: true, ..Self::with_kind(kind, cause) },
-            None => Self::with_kind(kind, describe_status(&status)),
+            None => Self {
+                is_question: is_question(&status),
+                ..Self::with_kind(kind, describe_status(&status))
+            },
         }
     }
 }

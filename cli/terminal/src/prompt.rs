@@ -34,6 +34,20 @@ pub fn confirm(console: &mut Console, loss: &str) -> Result<(), Failure> {
     }
 }
 
+/// Sends a request that writes values. `send` gets the request's field `ask`. If the manager answers with
+/// a question, and the operator confirms, the request is sent again.
+pub async fn send_confirmed<T>(
+    console: &mut Console,
+    force: bool,
+    mut send: impl AsyncFnMut(bool) -> Result<T, Failure>,
+) -> Result<T, Failure> {
+    let outcome = send(!force && console.is_interactive()).await;
+    let Some(doubt) = outcome.as_ref().err().and_then(Failure::question) else { return outcome };
+    let (first, rest) = doubt.split_at(doubt.ceil_char_boundary(1));
+    confirm(console, &format!("{}{rest}.", first.to_uppercase()))?;
+    send(false).await
+}
+
 /// The key that ends an answer.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum EndKey {

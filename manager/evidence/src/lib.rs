@@ -17,12 +17,12 @@ mod delivery;
 mod holder;
 mod holders;
 mod in_use;
-mod outdated;
 mod projects;
 mod reports;
 pub mod rollout;
 mod routes;
 pub mod service_file;
+mod task_rows;
 #[cfg(test)]
 mod testing;
 
@@ -35,9 +35,9 @@ pub use holders::{holders, is_current_read, reported_holders};
 pub use in_use::{
     RemovedParty, StillInUse, is_any_version_active, removed_parties_knowing, still_in_use,
 };
-pub use outdated::{outdated_processes, outdated_verdict};
 pub use projects::idle_project_warnings;
 pub use reports::{
     NodeReport, Process, Reports, SecretReport, ServiceRead, TaskReads, UnknownVersion,
 };
 pub use routes::{nodes_to_poll, revoked_secrets};
+pub use task_rows::{RowKey, TaskRow, TaskRows};

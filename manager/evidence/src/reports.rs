@@ -34,6 +34,7 @@ pub struct TaskReads {
     pub service: Option<String>,
     /// The versions in the task's files. `None` is a version from before a restore.
     pub files: Vec<Option<Version>>,
+    pub last_read: Option<Version>,
     /// The processes whose version may differ from that in the files.
     pub processes: Vec<Process>,
     /// Whether the node inspected all processes.

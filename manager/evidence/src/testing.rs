@@ -10,7 +10,7 @@ pub(crate) fn state_with_secret() -> (State, SecretId) {
     apply(&mut state, Command::RaiseLevel { level: 3, members: [1].into() });
     let id = SecretId::from_entropy([1; 16]);
     let name = "db".parse().unwrap();
-    let value = SealedValue { epoch: 1, salt: [0; 32], ciphertext: vec![0; 17] };
+    let value = SealedValue { epoch: 1, salt: [0; 32], ciphertext: vec![0; 17], expires_at: None };
     apply(&mut state, Command::CreateSecret { id, name, labels: Labels::default(), value });
     (state, id)
 }

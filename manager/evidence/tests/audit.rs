@@ -203,7 +203,7 @@ fn an_audit_head_report_is_not_audited() {
 fn legacy_lines_are_redacted_for_scoped_viewers_and_report_gaps() {
     let mut audited = AuditedState::at_level(2);
     let secret = keyhole_domain::SecretId::from_entropy([1; 16]);
-    let value = SealedValue { epoch: 1, salt: [0; 32], ciphertext: vec![0; 17] };
+    let value = SealedValue { epoch: 1, salt: [0; 32], ciphertext: vec![0; 17], expires_at: None };
     let name = "web-db".parse().unwrap();
     audited.apply(&envelope(Command::CreateSecret {
         id: secret,

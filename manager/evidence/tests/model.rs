@@ -73,6 +73,7 @@ impl RunningTask {
             });
         }
         TaskReads {
+            last_read: self.memory,
             service: Some(self.service.to_string()),
             files: self.file.map(Some).into_iter().collect(),
             processes,
@@ -114,7 +115,7 @@ fn node(number: u8) -> NodeId {
 }
 
 fn value() -> SealedValue {
-    SealedValue { epoch: 1, salt: [0; 32], ciphertext: vec![0; 17] }
+    SealedValue { epoch: 1, salt: [0; 32], ciphertext: vec![0; 17], expires_at: None }
 }
 
 impl World {

@@ -16,7 +16,7 @@ use keyhole_wire::token::JoinToken;
 use tokio::net::TcpStream;
 use tonic::{Request, Response, Status};
 
-use crate::authz::{Action, Authorized, act};
+use crate::authz::{Action, Authorized, AuthorizedCaller, act};
 use crate::background::root_ca::wait_for_current_certificate;
 use crate::ca::{CaError, CertificateHolder, ca_number_for_authority, issue, token};
 use crate::clock;
@@ -379,9 +379,9 @@ async fn add_node(
     }
 }
 
-fn issue_certificate<A: Action>(
+fn issue_certificate(
     manager: &Manager,
-    by: &Authorized<A>,
+    by: &AuthorizedCaller,
     holder: CertificateHolder,
     csr: &[u8],
 ) -> Result<v1::Certificate, Status> {

@@ -10,14 +10,15 @@ mod timing;
 use std::convert::Infallible;
 use std::future::{Future, ready};
 use std::net::SocketAddr;
-use std::sync::Once;
+use std::sync::{Arc, Once};
 use std::time::Duration;
 
 use futures::FutureExt;
+use futures::future::{BoxFuture, Shared};
 use keyhole_domain::{MAX_REQUEST_BYTES, PREVIOUS_LEVEL};
 use keyhole_proto::v1::ca_server::CaServer;
 use keyhole_proto::v1::dispatch_server::DispatchServer;
-use keyhole_proto::v1::operator_server::{Operator, OperatorServer};
+use keyhole_proto::v1::operator_server::OperatorServer;
 use keyhole_proto::v1::peer_server::PeerServer;
 use keyhole_wire::format;
 use keyhole_wire::tls::{ServerLimits, incoming};
@@ -36,6 +37,7 @@ use super::metrics::{RequestDurations, new_request_durations};
 use super::operator::{LockedApi, OperatorApi};
 use super::peers::PeerApi;
 use crate::authz::drop_unauthorized_body;
+use crate::manager::Manager;
 use crate::raft::MAX_MESSAGE_BYTES;
 use socket::ConnectionCount;
 pub use socket::{OperatorSocket, SocketError};
@@ -50,6 +52,9 @@ const KEEPALIVE_INTERVAL: Duration = Duration::from_secs(5);
 const LINGER_TIMEOUT: Duration = Duration::from_millis(300);
 /// The largest message from a node.
 const MAX_DISPATCH_BYTES: usize = 1 << 20;
+
+/// Completes when a listener has to stop.
+pub(crate) type StopSignal = Shared<BoxFuture<'static, ()>>;
 
 /// Why the manager cannot listen on its port.
 #[derive(Debug, thiserror::Error)]
@@ -110,14 +115,15 @@ fn refuse_old_manager(request: Request<()>) -> Result<Request<()>, Status> {
 pub(crate) struct GrpcServices {
     pub(crate) ca: CaApi,
     pub(crate) dispatch: DispatchApi,
-    pub(crate) operator: OperatorApi,
+    pub(crate) manager: Arc<Manager>,
     pub(crate) peer: PeerApi,
     pub(crate) requests: RequestDurations,
 }
 
 impl GrpcServices {
     fn operator(&self) -> OperatorServer<OperatorApi> {
-        OperatorServer::new(self.operator.clone()).max_decoding_message_size(MAX_REQUEST_BYTES)
+        OperatorServer::new(OperatorApi::Running(self.manager.clone()))
+            .max_decoding_message_size(MAX_REQUEST_BYTES)
     }
 
     /// Serves the TLS port until `stop` completes.
@@ -126,7 +132,7 @@ impl GrpcServices {
         listener: TcpListener,
         stop: impl Future<Output = ()>,
     ) -> Result<(), Error> {
-        let manager = &self.operator.0;
+        let manager = &self.manager;
         let connections = manager.connections.clone();
         let accepted =
             incoming(listener, manager.tls.clone(), ServerLimits::default(), connections);
@@ -150,7 +156,7 @@ impl GrpcServices {
     pub(crate) async fn serve_socket(
         self,
         socket: OperatorSocket,
-        stop: impl Future<Output = ()> + Clone + Send + 'static,
+        stop: StopSignal,
     ) -> Result<(), Error> {
         serve_socket(&self.requests, self.operator(), socket, stop).await
     }
@@ -165,7 +171,7 @@ pub(crate) async fn serve_locked(api: LockedApi, socket: OperatorSocket) -> Resu
     // The metrics of a locked manager do not include these requests.
     serve_socket(
         &new_request_durations(),
-        OperatorServer::new(api),
+        OperatorServer::new(OperatorApi::Locked(api)),
         socket,
         opened.boxed().shared(),
     )
@@ -176,7 +182,7 @@ pub(crate) async fn serve_locked(api: LockedApi, socket: OperatorSocket) -> Resu
 pub(crate) async fn refuse_all(
     reason: String,
     socket: OperatorSocket,
-    stop: impl Future<Output = ()> + Clone + Send + 'static,
+    stop: StopSignal,
 ) -> Result<(), Error> {
     let accepted = socket.accepted(ConnectionCount::default(), stop.clone());
     let status = Status::unavailable(reason);
@@ -187,11 +193,11 @@ pub(crate) async fn refuse_all(
         .await
 }
 
-async fn serve_socket<T: Operator>(
+async fn serve_socket(
     requests: &RequestDurations,
-    service: OperatorServer<T>,
+    service: OperatorServer<OperatorApi>,
     socket: OperatorSocket,
-    stop: impl Future<Output = ()> + Clone + Send + 'static,
+    stop: StopSignal,
 ) -> Result<(), Error> {
     let open = ConnectionCount::default();
     let accepted = socket.accepted(open.clone(), stop.clone());

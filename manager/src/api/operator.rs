@@ -13,9 +13,7 @@ mod cluster;
 mod cluster_info;
 mod credential_users;
 mod delivery;
-mod expiries;
 mod fields;
-mod key_pairs;
 mod locked;
 mod managers;
 mod nodes;
@@ -37,6 +35,7 @@ mod stores;
 mod tasks;
 mod templates;
 mod values;
+mod write;
 
 use std::sync::Arc;
 
@@ -47,52 +46,58 @@ use keyhole_wire::status::truncate_status;
 use tokio_stream::wrappers::ReceiverStream;
 use tonic::{Code, Request, Response, Status};
 
-use crate::authz::{Action, Authorized, Caller, OperatorSubject, act};
+use crate::authz::{Action, Authorized, AuthorizedOperator, Caller, act};
 use crate::manager::Manager;
 use crate::status::rejected;
 
-pub use cluster_info::is_writable;
 pub(crate) use locked::{LockedApi, locked};
 
-/// The gRPC service `Operator`. Its clones share one manager.
+/// The gRPC service `Operator`. One type serves both cases, because tonic's server is compiled again
+/// for each type.
 #[derive(Clone)]
-pub struct OperatorApi(pub(crate) Arc<Manager>);
+pub(crate) enum OperatorApi {
+    Running(Arc<Manager>),
+    /// Answers only four calls. All others fail, and the error says that the manager is locked.
+    Locked(LockedApi),
+}
 
 impl OperatorApi {
-    /// Checks the caller in the latest state, because the handler looks up names there, and another
-    /// manager may have changed them just now.
-    ///
-    /// A new secret needs no look-up. So it is enough if the state of this manager admits the
-    /// caller: `State::apply` checks the caller's role and scope again, in the latest state.
-    async fn authorize<A: OperatorAction, T: Send + Sync>(
-        &self,
-        request: &Request<T>,
-    ) -> Result<Authorized<A>, Status> {
-        match A::ACT {
-            Some(ActionKind::CreateSecret) => self.0.authorize_or_catch_up(request).await,
-            _ => self.0.authorize_latest(request).await,
+    fn manager(&self) -> Result<&Arc<Manager>, Status> {
+        match self {
+            Self::Running(manager) => Ok(manager),
+            Self::Locked(_) => Err(locked()),
         }
-    }
-
-    /// Authorizes a request that shows why there is no quorum. Only a local caller gets an answer
-    /// without one, because a remote caller may have been removed through another manager. Also
-    /// returns whether this manager has the latest state.
-    async fn authorize_without_quorum<A: OperatorAction, T: Send + Sync>(
-        &self,
-        request: &Request<T>,
-    ) -> Result<(Authorized<A>, bool), Status> {
-        if !Caller::is_local(request) {
-            return Ok((self.0.authorize_latest(request).await?, true));
-        }
-        let is_current = self.0.catch_up_briefly().await;
-        Ok((self.0.authorize(request)?, is_current))
     }
 }
 
-/// An action that operators can ask for.
-trait OperatorAction: Action<Subject = OperatorSubject> {}
+/// Checks the caller in the latest state, because the handler looks up names there, and another
+/// manager may have changed them just now.
+///
+/// A new secret needs no look-up. So it is enough if the state of this manager admits the
+/// caller: `State::apply` checks the caller's role and scope again, in the latest state.
+async fn authorize<A: Action, T: Send + Sync>(
+    manager: &Manager,
+    request: &Request<T>,
+) -> Result<Authorized<A>, Status> {
+    match A::ACT {
+        Some(ActionKind::CreateSecret) => manager.authorize_or_catch_up(request).await,
+        _ => manager.authorize_latest(request).await,
+    }
+}
 
-impl<A: Action<Subject = OperatorSubject>> OperatorAction for A {}
+/// Authorizes a request that shows why there is no quorum. Only a local caller gets an answer
+/// without one, because a remote caller may have been removed through another manager. Also
+/// returns whether this manager has the latest state.
+async fn authorize_without_quorum<A: Action, T: Send + Sync>(
+    manager: &Manager,
+    request: &Request<T>,
+) -> Result<(Authorized<A>, bool), Status> {
+    if !Caller::is_local(request) {
+        return Ok((manager.authorize_latest(request).await?, true));
+    }
+    let is_current = manager.catch_up_briefly().await;
+    Ok((manager.authorize(request)?, is_current))
+}
 
 fn to_status(error: PlanError) -> Status {
     match error {
@@ -110,13 +115,9 @@ fn non_empty(text: &str) -> Option<&str> {
 
 /// Audits "not found" as a refusal if the caller's scope is limited, because the object may exist
 /// outside that scope.
-fn audit_scoped_not_found<A: OperatorAction>(
-    manager: &Manager,
-    by: &Authorized<A>,
-    status: &Status,
-) {
+fn audit_scoped_not_found(manager: &Manager, by: &AuthorizedOperator, status: &Status) {
     if status.code() == Code::NotFound && by.scope().is_limited() {
-        manager.audit.record_refusal(by.actor(), A::NAME, status.message());
+        manager.audit.record_refusal(by.actor(), by.action(), status.message());
     }
 }
 
@@ -128,26 +129,35 @@ macro_rules! operator_api {
                 &self,
                 request: Request<v1::$request>,
             ) -> Result<Response<v1::$reply>, Status> {
-                let by = self.authorize::<act::$action, _>(&request).await?;
-                let work = $handler(&self.0, &by, request.into_inner());
-                $(let work = $wrapper(&self.0, &by, Box::pin(work));)?
+                let manager = self.manager()?;
+                let by = authorize::<act::$action, _>(manager, &request).await?;
+                let work = $handler(manager, &by, request.into_inner());
+                $(let work = $wrapper(manager, &by, Box::pin(work));)?
                 let done = work.await;
-                done.inspect_err(|status| audit_scoped_not_found(&self.0, &by, status)).map(Response::new).map_err(truncate_status)
+                done.inspect_err(|status| audit_scoped_not_found(manager, &by, status)).map(Response::new).map_err(truncate_status)
             })*
 
             async fn get_seal_key(
                 &self,
                 request: Request<v1::GetSealKeyRequest>,
             ) -> Result<Response<v1::SealKey>, Status> {
-                let by = self.0.authorize_latest::<act::GetSealKey, _>(&request).await?;
-                secrets::seal_key(&self.0, &by, request.into_inner()).await.map(Response::new)
+                if let Self::Locked(api) = self {
+                    return api.seal_key(&request).map(Response::new);
+                }
+                let manager = self.manager()?;
+                let by = manager.authorize_latest::<act::GetSealKey, _>(&request).await?;
+                secrets::seal_key(manager, &by, request.into_inner()).await.map(Response::new)
             }
 
             async fn unlock(
                 &self,
                 request: Request<v1::UnlockRequest>,
             ) -> Result<Response<v1::UnlockReply>, Status> {
-                self.0.authorize::<act::Unlock, _>(&request)?;
+                if let Self::Locked(api) = self {
+                    return api.unlock_with_request(request).await.map(Response::new);
+                }
+                let manager = self.manager()?;
+                manager.authorize::<act::Unlock, _>(&request)?;
                 Err(Status::failed_precondition("this manager is not locked"))
             }
 
@@ -158,30 +168,40 @@ macro_rules! operator_api {
                 &self,
                 request: Request<v1::ClusterStatusRequest>,
             ) -> Result<Response<v1::ClusterInfo>, Status> {
-                let by = match Caller::is_local(&request) {
-                    true => self.0.authorize::<act::ClusterStatus, _>(&request)?,
-                    false => self.0.authorize_latest::<act::ClusterStatus, _>(&request).await?,
+                if let Self::Locked(api) = self {
+                    return api.status(&request).map(Response::new);
+                }
+                let manager = self.manager()?;
+                let by = if Caller::is_local(&request) {
+                    manager.authorize::<act::ClusterStatus, _>(&request)?
+                } else {
+                    manager.authorize_latest::<act::ClusterStatus, _>(&request).await?
                 };
-                cluster::status(&self.0, &by).await.map(Response::new)
+                cluster::status(manager, &by).await.map(Response::new)
             }
 
             async fn list_managers(
                 &self,
                 request: Request<v1::ListRequest>,
             ) -> Result<Response<v1::ManagerList>, Status> {
-                let (by, _) = self.authorize_without_quorum::<act::ListManagers, _>(&request).await?;
-                managers::list(&self.0, &by, request.into_inner()).await.map(Response::new)
+                let manager = self.manager()?;
+                let (by, _) = authorize_without_quorum::<act::ListManagers, _>(manager, &request).await?;
+                managers::list(manager, &by, request.into_inner()).await.map(Response::new)
             }
 
             async fn list_problems(
                 &self,
                 request: Request<v1::ListProblemsRequest>,
             ) -> Result<Response<v1::ProblemList>, Status> {
-                let (by, is_current) = self.authorize_without_quorum::<act::ListProblems, _>(&request).await?;
-                let sees_cluster = self.0.allows::<act::ClusterStatus, _>(&request);
+                if let Self::Locked(api) = self {
+                    return api.status(&request).map(problems::locked_list).map(Response::new);
+                }
+                let manager = self.manager()?;
+                let (by, is_current) = authorize_without_quorum::<act::ListProblems, _>(manager, &request).await?;
+                let sees_cluster = manager.allows::<act::ClusterStatus, _>(&request);
                 let skip_unused = request.get_ref().skip_unused;
                 let viewer = problems::ProblemViewer { scope: by.scope(), sees_cluster, skip_unused };
-                problems::list(&self.0, &by, viewer, is_current).await.map(Response::new)
+                problems::list(manager, &by, viewer, is_current).await.map(Response::new)
             }
 
             type WatchDeliveryStream = ReceiverStream<Result<v1::DeliveryProgress, Status>>;
@@ -190,9 +210,9 @@ macro_rules! operator_api {
                 &self,
                 request: Request<v1::WatchDeliveryRequest>,
             ) -> Result<Response<Self::WatchDeliveryStream>, Status> {
-                let by = self.0.authorize_latest::<act::WatchDelivery, _>(&request).await?;
-                let manager = self.0.clone();
-                delivery::watch(manager, by, request.into_inner()).map(Response::new)
+                let manager = self.manager()?;
+                let by = manager.authorize_latest::<act::WatchDelivery, _>(&request).await?;
+                delivery::watch(manager.clone(), by, request.into_inner()).map(Response::new)
             }
 
             type BackupStream = ReceiverStream<Result<v1::BackupPart, Status>>;
@@ -201,73 +221,9 @@ macro_rules! operator_api {
                 &self,
                 request: Request<v1::BackupRequest>,
             ) -> Result<Response<Self::BackupStream>, Status> {
-                let by = self.0.authorize_latest::<act::Backup, _>(&request).await?;
-                backup::start(self.0.clone(), by, request.into_inner()).await.map(Response::new)
-            }
-        }
-
-        /// A locked manager answers only four of these calls. All others fail, and the error says
-        /// that the manager is locked.
-        #[tonic::async_trait]
-        impl v1::operator_server::Operator for LockedApi {
-            $(async fn $method(
-                &self,
-                _: Request<v1::$request>,
-            ) -> Result<Response<v1::$reply>, Status> {
-                Err(locked::locked())
-            })*
-
-            async fn get_seal_key(
-                &self,
-                request: Request<v1::GetSealKeyRequest>,
-            ) -> Result<Response<v1::SealKey>, Status> {
-                self.seal_key(&request).map(Response::new)
-            }
-
-            async fn cluster_status(
-                &self,
-                request: Request<v1::ClusterStatusRequest>,
-            ) -> Result<Response<v1::ClusterInfo>, Status> {
-                self.status(&request).map(Response::new)
-            }
-
-            async fn list_managers(
-                &self,
-                _: Request<v1::ListRequest>,
-            ) -> Result<Response<v1::ManagerList>, Status> {
-                Err(locked::locked())
-            }
-
-            async fn list_problems(
-                &self,
-                request: Request<v1::ListProblemsRequest>,
-            ) -> Result<Response<v1::ProblemList>, Status> {
-                self.status(&request).map(problems::locked_list).map(Response::new)
-            }
-
-            async fn unlock(
-                &self,
-                request: Request<v1::UnlockRequest>,
-            ) -> Result<Response<v1::UnlockReply>, Status> {
-                self.unlock_with_request(request).await.map(Response::new)
-            }
-
-            type WatchDeliveryStream = ReceiverStream<Result<v1::DeliveryProgress, Status>>;
-
-            async fn watch_delivery(
-                &self,
-                _: Request<v1::WatchDeliveryRequest>,
-            ) -> Result<Response<Self::WatchDeliveryStream>, Status> {
-                Err(locked::locked())
-            }
-
-            type BackupStream = ReceiverStream<Result<v1::BackupPart, Status>>;
-
-            async fn backup(
-                &self,
-                _: Request<v1::BackupRequest>,
-            ) -> Result<Response<Self::BackupStream>, Status> {
-                Err(locked::locked())
+                let manager = self.manager()?;
+                let by = manager.authorize_latest::<act::Backup, _>(&request).await?;
+                backup::start(manager.clone(), by, request.into_inner()).await.map(Response::new)
             }
         }
     };
@@ -275,10 +231,10 @@ macro_rules! operator_api {
 
 operator_api! {
     create_secret(CreateSecretRequest) -> SecretChanged: CreateSecret, secrets::create;
-    rotate_secrets(RotateSecretsRequest) -> SecretsChanged: RotateSecrets, secrets::rotate, abandoned_canaries::with_warnings;
-    apply_secrets(ApplySecretsRequest) -> SecretsApplied: ApplySecrets, apply::apply, abandoned_canaries::with_warnings;
+    rotate_secrets(RotateSecretsRequest) -> SecretsChanged: RotateSecrets, secrets::rotate;
+    apply_secrets(ApplySecretsRequest) -> SecretsApplied: ApplySecrets, apply::apply;
     rollback_secret(RollbackSecretRequest) -> SecretChanged: RollbackSecret, rollbacks::rollback_one;
-    rollback_secrets(RollbackSecretsRequest) -> SecretsChanged: RollbackSecret, rollbacks::rollback_many, abandoned_canaries::with_warnings;
+    rollback_secrets(RollbackSecretsRequest) -> SecretsChanged: RollbackSecret, rollbacks::rollback_many;
     update_secret(UpdateSecretRequest) -> SecretChanged: UpdateSecret, secrets::update;
     remove_secret(RemoveSecretRequest) -> Removed: RemoveSecret, secrets::remove, abandoned_canaries::with_warnings;
     list_secrets(ListRequest) -> SecretList: ListSecrets, secrets::list;

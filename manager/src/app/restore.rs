@@ -297,7 +297,8 @@ fn reseal(
         .value_key(stored.epoch)
         .ok_or_else(|| BackupError::damaged(format!("no key of epoch {}", stored.epoch)))?;
     let value = open_value(old, cluster, value_id, stored).map_err(BackupError::damaged)?;
-    let sealed = seal_value(key, epoch, cluster, value_id, value).map_err(BackupError::damaged)?;
+    let sealed = seal_value(key, epoch, cluster, value_id, value, stored.expires_at)
+        .map_err(BackupError::damaged)?;
     *stored = Arc::new(sealed);
     Ok(())
 }

@@ -14,7 +14,7 @@ use tonic::Status;
 
 use super::gap;
 use crate::audit::{self, AuditFiles};
-use crate::authz::{Action, Authorized};
+use crate::authz::AuthorizedCaller;
 use crate::manager::Manager;
 use crate::status::{internal, invalid};
 
@@ -31,9 +31,9 @@ enum QueryInput {
     Tail,
 }
 
-pub(crate) async fn query_local<A: Action>(
+pub(crate) async fn query_local(
     manager: &Manager,
-    by: &Authorized<A>,
+    by: &AuthorizedCaller,
     request: &v1::AuditQuestion,
     scope: &Scope,
 ) -> Result<v1::AuditAnswer, Status> {

@@ -12,7 +12,7 @@ use keyhole_state::{Cluster, Command, State};
 use keyhole_wire::tls::key_id;
 use tonic::Status;
 
-use crate::authz::{Action, Authorized, OwnWork};
+use crate::authz::{Authorized, AuthorizedCaller, OwnWork};
 use crate::ca::expires_at;
 use crate::ca::successor::{new_ca, renewable_until, timestamp_from_secs};
 use crate::clock::{self, CLOCK_SETTLE_DELAY, DueDate};
@@ -113,9 +113,9 @@ async fn step(
 }
 
 /// The reason why there cannot be a new root CA now. `None` if a new root CA is possible.
-pub(crate) async fn ca_rotation_blocker<A: Action>(
+pub(crate) async fn ca_rotation_blocker(
     manager: &Manager,
-    by: &Authorized<A>,
+    by: &AuthorizedCaller,
 ) -> Option<String> {
     let behind = manager.view(by, |state| state.nodes_locked_out_by_ca_rotation(clock::now()));
     if behind.is_empty() {
@@ -171,7 +171,7 @@ fn has_current_certificate(manager: &Manager, cluster: &Cluster) -> bool {
         .is_some_and(|own| own.subject().authority == key_id(&cluster.ca_certificate))
 }
 
-fn needs_new_certificate<A: Action>(manager: &Manager, by: &Authorized<A>) -> bool {
+fn needs_new_certificate(manager: &Manager, by: &AuthorizedCaller) -> bool {
     manager.view(by, |state| {
         state.cluster().is_some_and(|cluster| !has_current_certificate(manager, cluster))
     })
@@ -179,9 +179,9 @@ fn needs_new_certificate<A: Action>(manager: &Manager, by: &Authorized<A>) -> bo
 
 /// Waits until this manager has a certificate of the current root CA. After a change of the CA,
 /// this takes a moment. Fails if it takes too long.
-pub(crate) async fn wait_for_current_certificate<A: Action>(
+pub(crate) async fn wait_for_current_certificate(
     manager: &Manager,
-    by: &Authorized<A>,
+    by: &AuthorizedCaller,
 ) -> Result<(), Status> {
     const POLL_INTERVAL: Duration = Duration::from_millis(10);
     const SETTLE_TIMEOUT: Duration = Duration::from_secs(5);

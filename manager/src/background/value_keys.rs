@@ -144,7 +144,7 @@ fn reseal(
 ) -> Result<ResealItem, String> {
     let value_id = ValueKey { secret: id, version };
     let opened = open_value(old, cluster, value_id, &value).map_err(|error| error.to_string())?;
-    let sealed =
-        seal_value(current, epoch, cluster, value_id, opened).map_err(|error| error.to_string())?;
+    let sealed = seal_value(current, epoch, cluster, value_id, opened, value.expires_at)
+        .map_err(|error| error.to_string())?;
     Ok(ResealItem { id, version, from: value.epoch, value: sealed })
 }

@@ -10,6 +10,7 @@ use age::secrecy::SecretString;
 use age::stream::StreamReader;
 use age::{DecryptError, Decryptor, Identity, IdentityFile, scrypt};
 use age_core::format::{FileKey, Stanza};
+use keyhole_domain::passphrase::only_line;
 use keyhole_domain::strip_bom;
 use keyhole_proto::v1;
 use keyhole_proto::v1::backup_record::Record;
@@ -18,7 +19,7 @@ use keyhole_state::Row;
 use prost::Message;
 use zeroize::Zeroizing;
 
-use super::passphrase::{candidates, only_line};
+use super::passphrase::candidates;
 use super::{FORMAT, HashingStream, MAGIC, MAX_RECORD, MAX_WORK_FACTOR};
 use crate::codec::decode_row;
 

@@ -7,6 +7,7 @@ use std::iter;
 
 use age::secrecy::SecretString;
 use age::{Encryptor, pq, scrypt};
+use keyhole_domain::passphrase::whole_text;
 use keyhole_domain::{ClusterId, Timestamp};
 use keyhole_proto::v1;
 use keyhole_proto::v1::backup_record::Record;
@@ -15,7 +16,6 @@ use keyhole_state::{Cluster, Row};
 use prost::Message;
 use zeroize::Zeroizing;
 
-use super::passphrase::whole_text;
 use super::{FORMAT, HashingStream, MAGIC, MAX_RECORD, WORK_FACTOR};
 use crate::codec::decode_row;
 use crate::raft::SnapshotData;
@@ -256,7 +256,12 @@ mod tests {
     fn an_oversized_row_is_reported_and_not_written() {
         let id = SecretId::from_entropy([1; 16]);
         let row = |bytes| {
-            let value = SealedValue { epoch: 1, salt: [0; 32], ciphertext: vec![0; bytes] };
+            let value = SealedValue {
+                epoch: 1,
+                salt: [0; 32],
+                ciphertext: vec![0; bytes],
+                expires_at: None,
+            };
             let version = SecretVersion {
                 created_at: Timestamp(0),
                 index: 1,

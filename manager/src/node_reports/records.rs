@@ -28,6 +28,7 @@ pub(super) fn reads_in(reads: &v1::SecretReads) -> TaskReads {
     TaskReads {
         service: Some(reads.service.clone()).filter(|name| !name.is_empty()),
         files: reads.shown.iter().map(|number| Version::new(*number)).collect(),
+        last_read: Version::new(reads.version),
         processes: reads.holders.iter().map(process_in).collect(),
         is_checked: reads.checked,
     }

@@ -19,6 +19,7 @@ use super::types::{LogCommand, LogId, OnStop, Peer, TypeConfig, Vote, position};
 use super::voting::Voting;
 use crate::codec::encode_envelope;
 use crate::store::{LogPosition, OnFatal, RowLoader, Store, StoreError, StoreIdentity};
+use futures::future::BoxFuture;
 use keyhole_domain::ClusterId;
 use keyhole_secmem::SecretBytes;
 use keyhole_state::{CommandEffects, Envelope, Rejection, State};
@@ -35,6 +36,7 @@ use openraft::{Raft, RaftMetrics, RaftNetworkFactory, ReadPolicy};
 use prost::Message;
 use std::collections::BTreeMap;
 use std::io;
+use std::ops::Deref;
 use std::sync::Arc;
 use std::time::Duration;
 use tokio::sync::{broadcast, watch};
@@ -60,10 +62,15 @@ pub struct CommittedCommand {
     pub result: Result<CommandEffects, Rejection>,
 }
 
+/// The compiler proves for each gRPC handler that its future is `Send`, and starts afresh each time. A
+/// `dyn` type keeps that proof out of openraft's large types. This and the boxed futures below save a
+/// sixth of this crate's build.
+type OpaqueRaft = dyn Deref<Target = Raft<TypeConfig, StateMachine>> + Send + Sync;
+
 /// Raft on this manager. All clones use the same Raft.
 #[derive(Clone)]
 pub struct RaftHandle {
-    raft: Raft<TypeConfig, StateMachine>,
+    raft: Arc<OpaqueRaft>,
     pub(super) store: Arc<Store>,
     pub(super) shared: SharedState,
     pub(super) options: StartOptions,
@@ -107,7 +114,7 @@ impl RaftHandle {
             .map_err(|e| StartError::Raft(e.to_string()))?;
         let report_failure = on_stop.clone();
         let handle = Self {
-            raft,
+            raft: Arc::new(Box::new(raft)),
             store,
             shared,
             options,
@@ -189,25 +196,30 @@ impl RaftHandle {
     /// Proposes a command, and forwards it if another manager leads. Returns when the command is
     /// committed and this manager has applied it. The command is done only once, even if the leader
     /// changes while this function waits.
-    pub async fn propose(&self, envelope: Envelope) -> Result<CommittedCommand, ProposeError> {
-        // An entry that no call can carry would block all entries behind it.
-        let bytes = encode_envelope(&envelope).encoded_len();
-        if bytes > MAX_COMMAND_BYTES {
-            return Err(ProposeError::TooLarge { bytes, limit: MAX_COMMAND_BYTES });
-        }
-        let envelope = Arc::new(envelope);
-        let command = LogCommand { envelope, proposal: new_proposal_id()? };
-        let mut leader_retry = self.leader_retry();
-        loop {
-            let result = self.propose_once(&command).await;
-            if !matches!(result, Err(ProposeError::NotLeader { .. })) {
-                return result;
+    pub fn propose(
+        &self,
+        envelope: Envelope,
+    ) -> BoxFuture<'_, Result<CommittedCommand, ProposeError>> {
+        Box::pin(async move {
+            // An entry that no call can carry would block all entries behind it.
+            let bytes = encode_envelope(&envelope).encoded_len();
+            if bytes > MAX_COMMAND_BYTES {
+                return Err(ProposeError::TooLarge { bytes, limit: MAX_COMMAND_BYTES });
             }
-            let may_retry = leader_retry.wait_for_retry().await;
-            if !may_retry {
-                return result;
+            let envelope = Arc::new(envelope);
+            let command = LogCommand { envelope, proposal: new_proposal_id()? };
+            let mut leader_retry = self.leader_retry();
+            loop {
+                let result = self.propose_once(&command).await;
+                if !matches!(result, Err(ProposeError::NotLeader { .. })) {
+                    return result;
+                }
+                let may_retry = leader_retry.wait_for_retry().await;
+                if !may_retry {
+                    return result;
+                }
             }
-        }
+        })
     }
 
     /// Sends a command to the leader that other managers report. A manager needs this function when
@@ -380,28 +392,30 @@ impl RaftHandle {
 
     /// Waits until this manager's state has everything that was committed in the cluster before
     /// this call.
-    pub async fn catch_up(&self) -> Result<(), ProposeError> {
-        let mut leader_retry = self.leader_retry();
-        loop {
-            let caught_up = match self.read_index().await {
-                Err(ProposeError::NotLeader { leader: Some((leader, peer)) }) => {
-                    let term = self.current_leadership().map_or(u64::MAX, |(term, ..)| term);
-                    tokio::select! {
-                        caught_up = self.catch_up_with(leader, peer) => caught_up,
-                        // A dead leader never answers, so stop waiting when a later term begins.
-                        () = self.until_term_after(term) => Err(ProposeError::NotLeader { leader: None }),
+    pub fn catch_up(&self) -> BoxFuture<'_, Result<(), ProposeError>> {
+        Box::pin(async move {
+            let mut leader_retry = self.leader_retry();
+            loop {
+                let caught_up = match self.read_index().await {
+                    Err(ProposeError::NotLeader { leader: Some((leader, peer)) }) => {
+                        let term = self.current_leadership().map_or(u64::MAX, |(term, ..)| term);
+                        tokio::select! {
+                            caught_up = self.catch_up_with(leader, peer) => caught_up,
+                            // A dead leader never answers, so stop waiting when a later term begins.
+                            () = self.until_term_after(term) => Err(ProposeError::NotLeader { leader: None }),
+                        }
                     }
+                    local => local.map(drop),
+                };
+                if !matches!(caught_up, Err(ProposeError::NotLeader { .. })) {
+                    return caught_up;
                 }
-                local => local.map(drop),
-            };
-            if !matches!(caught_up, Err(ProposeError::NotLeader { .. })) {
-                return caught_up;
+                let may_retry = leader_retry.wait_for_retry().await;
+                if !may_retry {
+                    return caught_up;
+                }
             }
-            let may_retry = leader_retry.wait_for_retry().await;
-            if !may_retry {
-                return caught_up;
-            }
-        }
+        })
     }
 
     async fn catch_up_with(&self, leader: u64, peer: Peer) -> Result<(), ProposeError> {

@@ -182,7 +182,12 @@ mod tests {
             id: SecretId::from_entropy([1; 16]),
             name: "a".parse().unwrap(),
             labels: Labels::default(),
-            value: SealedValue { epoch: 1, salt: [0; 32], ciphertext: vec![0; 17] },
+            value: SealedValue {
+                epoch: 1,
+                salt: [0; 32],
+                ciphertext: vec![0; 17],
+                expires_at: None,
+            },
         }
     }
 

@@ -8,7 +8,7 @@ use keyhole_evidence::rollout::{Health, Observation, Replica};
 use keyhole_state::Platform;
 
 use super::{ObservedRollout, sanitize};
-use crate::authz::{Action, Authorized};
+use crate::authz::AuthorizedCaller;
 use crate::kubernetes::{ApiError, KubernetesApi, PodLookup, PodStatus};
 use crate::manager::Manager;
 
@@ -16,9 +16,9 @@ use crate::manager::Manager;
 const CONCURRENT_CALLS: usize = 4;
 const SECOND_NANOS: u64 = 1_000_000_000;
 
-pub(super) async fn add_statuses<A: Action>(
+pub(super) async fn add_statuses(
     manager: &Manager,
-    by: &Authorized<A>,
+    by: &AuthorizedCaller,
     rollouts: &mut [ObservedRollout],
 ) {
     // After one failure, the other services do not wait for the same timeout.

@@ -4,7 +4,7 @@
 //! values ever have the same key. Each key is used only once, so its nonce can be all zeros.
 
 use hkdf::Hkdf;
-use keyhole_domain::{ClusterId, SecretId, ValueKey, Version};
+use keyhole_domain::{ClusterId, SecretId, Timestamp, ValueKey, Version};
 use keyhole_secmem::{Key32, LockError, SecretBytes};
 use keyhole_state::SealedValue;
 use keyhole_wire::seal::{Aad, Cipher, NONCE_LEN, TAG_LEN};
@@ -58,6 +58,7 @@ pub fn seal_value(
     cluster: &ClusterId,
     ValueKey { secret, version }: ValueKey,
     mut value: SecretBytes,
+    expires_at: Option<Timestamp>,
 ) -> Result<SealedValue, ValueError> {
     let mut salt = [0; 32];
     getrandom::fill(&mut salt)?;
@@ -67,7 +68,7 @@ pub fn seal_value(
     let mut ciphertext = Vec::with_capacity(value.len() + TAG_LEN);
     ciphertext.extend_from_slice(value.as_slice());
     ciphertext.extend_from_slice(&tag);
-    Ok(SealedValue { epoch, salt, ciphertext })
+    Ok(SealedValue { epoch, salt, ciphertext, expires_at })
 }
 
 /// Opens a stored value.
@@ -98,7 +99,7 @@ mod tests {
 
     fn sealed(key: &Key32) -> SealedValue {
         let value = SecretBytes::copy_and_wipe(&mut b"hunter2".to_vec()).unwrap();
-        seal_value(key, 1, &ClusterId::from_entropy([2; 16]), value_id(), value).unwrap()
+        seal_value(key, 1, &ClusterId::from_entropy([2; 16]), value_id(), value, None).unwrap()
     }
 
     #[test]

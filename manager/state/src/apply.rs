@@ -82,7 +82,7 @@ impl State {
 
     fn index_changed_secrets(&mut self, effects: &CommandEffects) {
         for row in &effects.rows {
-            let RowKey::Secret(id) = row else { continue };
+            let (RowKey::Secret(id) | RowKey::Version(id, _)) = row else { continue };
             if self.secrets.get(id).is_some_and(|secret| secret.is_expiring_or_synced()) {
                 self.expiring_or_synced.insert(*id);
             } else {
@@ -120,6 +120,7 @@ impl State {
             Command::SetSecretLabels { id, expected, labels } => {
                 self.set_secret_labels(context, *id, *expected, labels)
             }
+            Command::SetExpiry { id, version, at } => self.set_expiry(context, *id, *version, *at),
             Command::RotateSecrets { items, results, .. } => {
                 self.rotate_secrets(context, items, results)
             }

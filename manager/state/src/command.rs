@@ -141,6 +141,8 @@ pub enum Command {
     /// Replaces all labels of a secret. The command is refused if the secret's `index` is no longer
     /// `expected`. If `expected` is 0, the `index` is not checked.
     SetSecretLabels { id: SecretId, expected: u64, labels: Labels },
+    /// Changes when a stored version expires.
+    SetExpiry { id: SecretId, version: Version, at: Timestamp },
     /// Atomically adds a version to one or more secrets. `results` holds the next version of each
     /// secret that a template renders from them, sorted by id.
     RotateSecrets {

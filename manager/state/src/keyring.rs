@@ -107,7 +107,8 @@ impl State {
             {
                 continue;
             }
-            let value = Arc::new(item.value.clone());
+            // The date may have changed since the value was read.
+            let value = Arc::new(SealedValue { expires_at: old.expires_at, ..item.value.clone() });
             self.values.remove(&old);
             self.values.add(&value);
             if let Some(stored) = secret.versions.get(item.version).cloned() {

@@ -22,7 +22,8 @@ use crate::{
 #[deny(clippy::wildcard_enum_match_arm, reason = "a new command must be given a level")]
 fn required_level(command: &Command) -> Option<(u32, String)> {
     if !command.mismatches().is_empty() {
-        return Some((3, "the record of a certificate without its key".to_owned()));
+        let level = if matches!(command, Command::RotateAtSource { .. }) { 4 } else { 3 };
+        return Some((level, "the record of a certificate without its key".to_owned()));
     }
     if command.results().iter().any(|result| result.changed().is_none()) {
         return Some((3, "a result with unchanged bytes".to_owned()));
@@ -71,6 +72,7 @@ fn required_level(command: &Command) -> Option<(u32, String)> {
         Command::RemoveNode { is_forced: true, .. } => (3, "the record of a forced removal"),
         Command::ConfirmRevocations { .. } => (3, "the confirmation of a revocation"),
         Command::ForgetCache { .. } => (4, "the record of a node's cache"),
+        Command::SetExpiry { .. } => (4, "a change of an expiry date"),
         Command::RollbackSecrets { .. } => (3, "a rollback of several secrets"),
         Command::UpdateRollouts { .. } => (3, "a rollout"),
         Command::NoteLevel { .. } => (1, "the level of a node"),

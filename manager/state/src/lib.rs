@@ -16,6 +16,7 @@ mod ca;
 mod canary;
 mod cluster;
 mod command;
+mod expiry;
 #[doc(hidden)]
 pub mod fixture;
 mod forward;
@@ -65,6 +66,7 @@ pub use cluster::{
 pub use command::{
     Actor, ClusterChange, Command, Envelope, GrantRequest, InitCluster, NodeChange, RotateItem,
 };
+pub use expiry::{EXPIRY_LABEL, has_expiry_label, with_expiry_label};
 pub use keyring::{NewKey, ResealItem, VersionedValue};
 pub use member::{Health, Member, MemberKeys, MembershipStep, RaftMembers};
 pub use mismatch::Mismatch;

@@ -6,7 +6,7 @@
 use keyhole_domain::{SecretId, ValueKey, Version};
 
 use crate::apply::CommandEffects;
-use crate::{Command, ContainedInput, RowKey, ScopedState, Service, State};
+use crate::{Command, ContainedInput, RowKey, ScopedState, Service, SourceStep, State};
 
 /// A certificate and a key that once matched, and no longer do. Both may be in one secret.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -53,6 +53,7 @@ impl Command {
             Self::RotateSecrets { mismatches, .. }
             | Self::RollbackSecrets { mismatches, .. }
             | Self::BeginTrial { mismatches, .. }
+            | Self::RotateAtSource { step: SourceStep::Deliver { mismatches, .. }, .. }
             | Self::SyncItems { mismatches, .. } => mismatches,
             _ => &[],
         }

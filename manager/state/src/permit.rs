@@ -99,7 +99,9 @@ impl ActionKind {
 pub(crate) fn action_for(command: &Command) -> Option<ActionKind> {
     Some(match command {
         Command::CreateSecret { .. } => ActionKind::CreateSecret,
-        Command::SetSecretLabels { .. } | Command::ForgetOrigin { .. } => ActionKind::UpdateSecret,
+        Command::SetSecretLabels { .. }
+        | Command::SetExpiry { .. }
+        | Command::ForgetOrigin { .. } => ActionKind::UpdateSecret,
         Command::SyncItems { .. } => ActionKind::FollowStore,
         Command::ApplyServices { .. } => ActionKind::ApplyServices,
         Command::RotateSecrets { .. } | Command::BeginTrial { .. } => ActionKind::RotateSecrets,
@@ -201,6 +203,7 @@ impl State {
         match &envelope.command {
             Command::CreateSecret { name, .. } => check.secret_name(name),
             Command::SetSecretLabels { id, .. }
+            | Command::SetExpiry { id, .. }
             | Command::RollbackSecret { id, .. }
             | Command::ForgetOrigin { id }
             | Command::RemoveSecret { id } => check.secret(*id),

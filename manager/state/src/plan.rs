@@ -17,6 +17,8 @@ pub mod service_warnings;
 pub mod store_sync;
 #[cfg(test)]
 mod testing;
+pub mod values;
+pub mod write;
 
 use crate::Rejection;
 

@@ -133,7 +133,7 @@ pub fn short_duration(nanos: u64) -> String {
 }
 
 /// The day in UTC, such as `2027-01-02`.
-fn format_date(at: Timestamp) -> String {
+pub(crate) fn format_date(at: Timestamp) -> String {
     let time = humantime::format_rfc3339_seconds(UNIX_EPOCH + Duration::from_nanos(at.0));
     time.to_string()[.."YYYY-MM-DD".len()].to_owned()
 }

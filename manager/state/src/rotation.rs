@@ -97,6 +97,7 @@ pub enum SourceStep {
         value: SealedValue,
         /// As in [`Command::RotateSecrets`](crate::Command::RotateSecrets).
         results: Vec<RenderedResult>,
+        mismatches: Vec<crate::Mismatch>,
     },
     /// A version's credential is about to be revoked. This begins a new run.
     Ending {
@@ -188,7 +189,7 @@ impl State {
     ) -> Result<CommandEffects, Rejection> {
         match step {
             SourceStep::Begin { name } => self.begin_run(context.at, id, name),
-            SourceStep::Deliver { run, credential, version, value, results } => {
+            SourceStep::Deliver { run, credential, version, value, results, .. } => {
                 let item = RotateItem { id, version: *version, value: value.clone() };
                 self.deliver(context, *run, credential, &item, results)
             }

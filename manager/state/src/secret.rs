@@ -15,7 +15,6 @@ use crate::{
     Versions,
     apply::{ApplyContext, CommandEffects},
     changed_results,
-    plan::labels::EXPIRY_LABEL,
 };
 
 /// The length of the AES-GCM tag at the end of each ciphertext.
@@ -33,6 +32,9 @@ pub struct SealedValue {
     pub salt: [u8; 32],
     /// The encrypted value, followed by its tag.
     pub ciphertext: Vec<u8>,
+    /// When the value expires. Every command that writes a value thus commits this date with it.
+    /// `None` below cluster level 4, so read it through [`Secret::expiry`].
+    pub expires_at: Option<Timestamp>,
 }
 
 impl SealedValue {
@@ -104,7 +106,7 @@ impl Secret {
     }
 
     pub(crate) fn is_expiring_or_synced(&self) -> bool {
-        self.origin.is_some() || self.labels.value(EXPIRY_LABEL).is_some()
+        self.origin.is_some() || self.expiries().next().is_some()
     }
 
     fn kept(&self) -> Vec<Version> {
@@ -549,6 +551,10 @@ impl State {
         if value.size() > 0 || self.level < min_level::EMPTY_VALUES {
             check_value_len(value.size())
                 .map_err(|error| Rejection::Value { name: name.to_string(), error })?;
+        }
+        if value.expires_at.is_some() && self.level < min_level::EXPIRY_FIELDS {
+            let what = "a value with an expiry date".to_owned();
+            return Err(Rejection::NeedsLevel { what, level: min_level::EXPIRY_FIELDS });
         }
         let cluster = self.cluster.as_ref().ok_or(Rejection::NotInitialised)?;
         if value.epoch != cluster.epoch {

@@ -76,7 +76,8 @@ mod tests {
     use crate::SealedValue;
 
     fn version(index: u64) -> SecretVersion {
-        let value = SealedValue { epoch: 1, salt: [0; 32], ciphertext: Vec::new() };
+        let value =
+            SealedValue { epoch: 1, salt: [0; 32], ciphertext: Vec::new(), expires_at: None };
         SecretVersion {
             created_at: Timestamp(0),
             index,

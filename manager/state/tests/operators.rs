@@ -23,7 +23,7 @@ fn operator(n: u8) -> NodeId {
 const LOCAL: Actor = Actor::Local { uid: 0, gid: 0, pid: 1, login_uid: None };
 
 fn value() -> SealedValue {
-    SealedValue { epoch: 1, salt: [0; 32], ciphertext: vec![0; 17] }
+    SealedValue { epoch: 1, salt: [0; 32], ciphertext: vec![0; 17], expires_at: None }
 }
 
 fn grant(n: u8) -> GrantRequest {

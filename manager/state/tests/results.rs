@@ -20,7 +20,12 @@ fn id(n: u8) -> SecretId {
 }
 
 fn value(content: Vec<u8>) -> SealedValue {
-    SealedValue { epoch: 1, salt: [0; 32], ciphertext: [content, vec![0; 16]].concat() }
+    SealedValue {
+        epoch: 1,
+        salt: [0; 32],
+        ciphertext: [content, vec![0; 16]].concat(),
+        expires_at: None,
+    }
 }
 
 /// What a manager would render from these versions. Like a field, it changes only with every second

@@ -20,7 +20,7 @@ fn entropy(n: usize) -> [u8; 16] {
 
 fn secret(n: usize) -> [Row; 2] {
     let id = SecretId::from_entropy(entropy(n));
-    let value = SealedValue { epoch: 1, salt: [0; 32], ciphertext: vec![0; 17] };
+    let value = SealedValue { epoch: 1, salt: [0; 32], ciphertext: vec![0; 17], expires_at: None };
     let secret = Secret {
         id,
         name: format!("secret-{n}").parse().unwrap(),
@@ -150,7 +150,12 @@ const WORK: [(&str, Work); 4] = [
         let items = state.secrets().values().map(|secret| RotateItem {
             id: secret.id,
             version: secret.last.next(),
-            value: SealedValue { epoch: 1, salt: [0; 32], ciphertext: vec![0; 17] },
+            value: SealedValue {
+                epoch: 1,
+                salt: [0; 32],
+                ciphertext: vec![0; 17],
+                expires_at: None,
+            },
         });
         let command = Command::RotateSecrets {
             items: items.collect(),

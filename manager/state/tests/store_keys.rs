@@ -52,7 +52,12 @@ impl Cluster {
             id: SecretId::from_entropy([1; 16]),
             name: "a".parse().unwrap(),
             labels: Labels::default(),
-            value: SealedValue { epoch: 1, salt: [0; 32], ciphertext: vec![0; 17] },
+            value: SealedValue {
+                epoch: 1,
+                salt: [0; 32],
+                ciphertext: vec![0; 17],
+                expires_at: None,
+            },
         });
         cluster
     }
@@ -104,7 +109,12 @@ impl Cluster {
                 id: SecretId::from_entropy([1; 16]),
                 version: Version::FIRST,
                 from: 1,
-                value: SealedValue { epoch, salt: [1; 32], ciphertext: vec![0; 17] },
+                value: SealedValue {
+                    epoch,
+                    salt: [1; 32],
+                    ciphertext: vec![0; 17],
+                    expires_at: None,
+                },
             }],
         });
     }

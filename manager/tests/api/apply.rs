@@ -88,6 +88,7 @@ async fn apply_is_idempotent_and_audits_every_equal_value() {
         reason: String::new(),
         trial: 0,
         force: false,
+        ask: false,
     };
     operator.rollback_secret(back).await.unwrap();
     assert_eq!(apply(&mut operator, &[("a", b"two")]).await, [("same", 2)]);

@@ -72,6 +72,7 @@ async fn a_rotation_sends_a_delta_and_a_new_stream_sends_everything() {
         reason: String::new(),
         trial: 0,
         force: false,
+        ask: false,
     };
     operator.rollback_secret(back).await.unwrap();
     let fourth = stream.next().await.unwrap();

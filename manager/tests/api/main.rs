@@ -16,3 +16,4 @@ mod socket;
 mod start;
 mod support;
 mod trust;
+mod writes;

@@ -87,7 +87,12 @@ fn init() -> Envelope {
 }
 
 fn secret(number: usize, size: usize) -> Envelope {
-    let value = SealedValue { epoch: 1, salt: [4; 32], ciphertext: vec![number as u8; size + 16] };
+    let value = SealedValue {
+        epoch: 1,
+        salt: [4; 32],
+        ciphertext: vec![number as u8; size + 16],
+        expires_at: None,
+    };
     envelope(Command::CreateSecret {
         id: id(number),
         name: format!("secret-{number}").parse().unwrap(),

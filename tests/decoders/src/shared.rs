@@ -54,7 +54,8 @@ pub(crate) fn seal(bytes: &[u8]) {
     );
     let _ = ReceiverPublicKey::try_from(enc);
     let value_key = ValueKey { secret: SecretId::from_entropy([2; 16]), version: Version::FIRST };
-    let sealed = SealedValue { epoch: 1, salt: [3; 32], ciphertext: ciphertext.to_vec() };
+    let sealed =
+        SealedValue { epoch: 1, salt: [3; 32], ciphertext: ciphertext.to_vec(), expires_at: None };
     assert!(open_value(&key(), &cluster, value_key, &sealed).is_err(), "a forged value opens");
     let kek = Kek::from_key(key(), "the fuzzer's");
     assert!(kek.unwrap(bytes, STORE).is_err(), "a forged key opens");

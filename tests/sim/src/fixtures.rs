@@ -83,7 +83,7 @@ pub(crate) fn secret(number: u64) -> SecretId {
 pub(crate) fn value(mark: u64, size: usize) -> SealedValue {
     let mut salt = [0; 32];
     salt[..8].copy_from_slice(&mark.to_le_bytes());
-    SealedValue { epoch: 1, salt, ciphertext: vec![mark as u8; size + 16] }
+    SealedValue { epoch: 1, salt, ciphertext: vec![mark as u8; size + 16], expires_at: None }
 }
 
 fn seal() -> KeySeal {

@@ -234,7 +234,8 @@ impl Managers for World {
         let work = |inner: &mut Inner| {
             let secret = inner.state.secrets().get(&db());
             let next = secret.map_or(Version::FIRST, |secret| secret.last.next());
-            let value = SealedValue { epoch: 1, salt: [0; 32], ciphertext: vec![0; 20] };
+            let value =
+                SealedValue { epoch: 1, salt: [0; 32], ciphertext: vec![0; 20], expires_at: None };
             let run =
                 keyhole_domain::Revision { incarnation: 1, index: run.as_str().parse().unwrap() };
             let credential = created.id.clone();
@@ -244,6 +245,7 @@ impl Managers for World {
                 version: next,
                 value,
                 results: Vec::new(),
+                mismatches: Vec::new(),
             })?;
             let text = String::from_utf8(created.value.as_slice().to_vec()).unwrap();
             let password = text.split(' ').next().unwrap().parse().unwrap();

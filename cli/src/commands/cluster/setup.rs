@@ -17,6 +17,7 @@ use keyhole_client::connection::manager_over_unix;
 use keyhole_client::manager::ManagerClient;
 use keyhole_client::options::global::GlobalOptions;
 use keyhole_client::options::host::{ManagerAddress, UNIT_DATA_DIR, host_and_port};
+use keyhole_commands::cluster::lock;
 use keyhole_manager::app::{self, JoinManager, ManagerConfig};
 use keyhole_manager::store::Store;
 use keyhole_manager::unlock::{FirstUnlockKey, UnlockProgram};
@@ -30,7 +31,6 @@ use keyhole_terminal::failure::Failure;
 use keyhole_terminal::value::{prompt_secret, protect_process};
 use keyhole_wire::token::JoinToken;
 
-use crate::commands::cluster::lock;
 use crate::options::unit_file::CommandLine;
 use services::{MANAGER, NODE};
 use settings::UnitVariables;

@@ -204,7 +204,11 @@ impl Managers for RotatorClient {
             let step = Some(Step::Deliver(step));
             let request = v1::RotateAtSourceRequest { secret: secret.to_string(), step };
             let done = manager.api.rotate_at_source(request).await?.into_inner();
-            Ok(done.changed.unwrap_or_default().version)
+            let changed = done.changed.unwrap_or_default();
+            for warning in &changed.warnings {
+                tracing::warn!(%secret, "{warning}");
+            }
+            Ok(changed.version)
         })
         .await
     }

@@ -60,7 +60,7 @@ fn service() -> ServiceId {
 }
 
 fn sealed() -> SealedValue {
-    SealedValue { epoch: 1, salt: [0; 32], ciphertext: vec![0; 17] }
+    SealedValue { epoch: 1, salt: [0; 32], ciphertext: vec![0; 17], expires_at: None }
 }
 
 impl World {

@@ -18,7 +18,7 @@ use tokio::time::{Instant, sleep, sleep_until};
 use tonic::Status;
 
 use super::chunk::{AssignmentChange, AssignmentChunks};
-use crate::authz::{Action, Authorized, act};
+use crate::authz::{Authorized, AuthorizedCaller, act};
 use crate::clock;
 use crate::manager::Manager;
 use crate::sessions::SessionGuard;
@@ -182,9 +182,9 @@ impl NodeStream {
 
 /// Records the cluster level that a node supports, if it has changed. Call this before
 /// the state decides which files the node gets.
-pub(super) async fn record_level<A: Action>(
+pub(super) async fn record_level(
     manager: &Manager,
-    by: &Authorized<A>,
+    by: &AuthorizedCaller,
     node: NodeId,
     level: u32,
 ) -> Result<(), Status> {

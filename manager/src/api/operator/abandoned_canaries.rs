@@ -1,12 +1,11 @@
-//! Warns the caller if a request abandons a canary as a side effect.
+//! Warns the caller if a change of services, or a removal, abandons a canary as a side effect.
 
 use keyhole_domain::ValueKey;
 use keyhole_proto::v1;
 use keyhole_state::plan::canary::abandoned_warning;
 use tonic::Status;
 
-use super::OperatorAction;
-use crate::authz::Authorized;
+use crate::authz::AuthorizedOperator;
 use crate::manager::Manager;
 
 pub(super) trait HasWarnings {
@@ -14,9 +13,9 @@ pub(super) trait HasWarnings {
 }
 
 /// Runs `change`, and warns of the canaries that have ended meanwhile without a verdict.
-pub(super) async fn with_warnings<A: OperatorAction, R: HasWarnings>(
+pub(super) async fn with_warnings<R: HasWarnings>(
     manager: &Manager,
-    by: &Authorized<A>,
+    by: &AuthorizedOperator,
     change: impl Future<Output = Result<R, Status>>,
 ) -> Result<R, Status> {
     let before: Vec<ValueKey> = manager.view(by, |state| {
@@ -29,29 +28,14 @@ pub(super) async fn with_warnings<A: OperatorAction, R: HasWarnings>(
     let mut reply = change.await?;
     for canary in before {
         let warning = manager.read_scoped(by, |scoped| abandoned_warning(scoped, canary));
-        if let Some(warnings) = reply.warnings() {
-            warnings.extend(warning);
+        // The write of a new field has already warned.
+        if let Some((warnings, warning)) = reply.warnings().zip(warning)
+            && !warnings.contains(&warning)
+        {
+            warnings.push(warning);
         }
     }
     Ok(reply)
-}
-
-impl HasWarnings for v1::SecretChanged {
-    fn warnings(&mut self) -> Option<&mut Vec<String>> {
-        Some(&mut self.warnings)
-    }
-}
-
-impl HasWarnings for v1::SecretsChanged {
-    fn warnings(&mut self) -> Option<&mut Vec<String>> {
-        Some(&mut self.secrets.first_mut()?.warnings)
-    }
-}
-
-impl HasWarnings for v1::SecretsApplied {
-    fn warnings(&mut self) -> Option<&mut Vec<String>> {
-        Some(&mut self.items.first_mut()?.secret.as_mut()?.warnings)
-    }
 }
 
 impl HasWarnings for v1::ServiceChanged {

@@ -10,16 +10,16 @@ use keyhole_state::plan::canary::{
 use keyhole_state::{CanaryTask, Command, ScopedState, Secret, State, changed_results};
 use tonic::Status;
 
-use super::{OperatorAction, to_status};
-use crate::authz::Authorized;
+use super::to_status;
+use crate::authz::AuthorizedOperator;
 use crate::manager::Manager;
 use crate::node_poller::NodeAnswers;
 use crate::node_reports;
 
 /// Turns a rotation into a canary, if the caller has asked for one.
-pub(super) async fn wrap_in_canary<A: OperatorAction>(
+pub(super) async fn wrap_in_canary(
     manager: &Manager,
-    by: &Authorized<A>,
+    by: &AuthorizedOperator,
     rotation: Command,
     request: Option<&v1::TrialRequest>,
 ) -> Result<Command, Status> {
@@ -40,9 +40,9 @@ pub(super) async fn wrap_in_canary<A: OperatorAction>(
 }
 
 /// Chooses one task of each service.
-async fn choose_tasks<A: OperatorAction>(
+async fn choose_tasks(
     manager: &Manager,
-    by: &Authorized<A>,
+    by: &AuthorizedOperator,
     secrets: &BTreeSet<SecretId>,
 ) -> Result<BTreeSet<TaskId>, Status> {
     let services =

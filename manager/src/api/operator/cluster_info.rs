@@ -10,16 +10,16 @@ use keyhole_wire::format;
 use tonic::Status;
 
 use super::{audit_heads, managers};
-use crate::authz::{Action, Authorized};
+use crate::authz::AuthorizedCaller;
 use crate::ca;
 use crate::codec::WireForm;
 use crate::manager::Manager;
 use crate::peer_reports::ClusterSessions;
 use crate::raft::RaftStatus;
 
-pub(super) async fn describe<A: Action>(
+pub(super) async fn describe(
     manager: &Manager,
-    by: &Authorized<A>,
+    by: &AuthorizedCaller,
 ) -> Result<v1::ClusterInfo, Status> {
     let applied = manager.digest().index;
     let sessions = ClusterSessions::gather(manager, BTreeSet::new()).await;
@@ -33,15 +33,6 @@ pub(super) async fn describe<A: Action>(
         let connected = u32::try_from(connected).unwrap_or(u32::MAX);
         Ok(v1::ClusterInfo { managers, connected, health, ..info(manager, state, cluster, &raft) })
     })
-}
-
-/// Whether the cluster has a leader and a quorum.
-pub fn is_writable(cluster: &v1::ClusterInfo) -> bool {
-    let managers = &cluster.managers;
-    let voters = managers.iter().filter(|manager| manager.voter);
-    let reached = voters.clone().filter(|manager| manager.reached).count();
-    // A leader that has lost the others still leads for a while.
-    reached > voters.count() / 2 && managers.iter().any(|manager| manager.leader)
 }
 
 /// A summary of the cluster's problems, or "ok".

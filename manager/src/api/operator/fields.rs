@@ -3,14 +3,14 @@
 use keyhole_domain::{SecretId, SecretName, field_template};
 use keyhole_proto::v1;
 use keyhole_state::plan::results::TemplateInput;
-use keyhole_state::{Command, LookupIntent, NewTemplate, Rejection, ScopedState, Secret};
+use keyhole_state::{Command, LookupIntent, NewTemplate, ScopedState, Secret};
 use tonic::Status;
 
 use super::templates::{copy_to_locked_memory, new_template};
-use super::{OperatorAction, results};
-use crate::authz::Authorized;
-use crate::manager::{CommandRefusal, MAX_PROPOSE_ATTEMPTS, Manager, entropy};
-use crate::status::{invalid, rejected};
+use super::write::{NewVersions, WriteOptions, WritePlan, Written, write};
+use crate::authz::AuthorizedOperator;
+use crate::manager::{Manager, entropy};
+use crate::status::{internal, invalid, rejected};
 
 type Reply<T> = Result<T, Status>;
 
@@ -29,9 +29,9 @@ struct CreatedFields {
 
 /// Points each grant with `field=` at the secret for that field, creating it if necessary, and runs
 /// `change`. Also returns the warnings about new fields. On failure, the new fields are removed.
-pub(super) async fn with_fields<A: OperatorAction, T>(
+pub(super) async fn with_fields<T>(
     manager: &Manager,
-    by: &Authorized<A>,
+    by: &AuthorizedOperator,
     grants: &[v1::GrantInput],
     change: impl AsyncFnOnce(Vec<v1::GrantInput>) -> Reply<T>,
 ) -> Reply<(T, Vec<String>)> {
@@ -56,42 +56,39 @@ pub(super) async fn with_fields<A: OperatorAction, T>(
     Ok((outcome?, created.warnings))
 }
 
-async fn find_or_create<A: OperatorAction>(
+async fn find_or_create(
     manager: &Manager,
-    by: &Authorized<A>,
+    by: &AuthorizedOperator,
     grant: &v1::GrantInput,
     key: &str,
     created: &mut CreatedFields,
 ) -> Reply<SecretId> {
-    let mut attempt = 1;
-    loop {
-        let (template, warnings) = match plan_field(manager, by, grant, key)? {
-            FieldPlan::Exists(id) => return Ok(id),
-            FieldPlan::New { template, warnings } => (template, warnings),
-        };
-        let id = template.result.id;
-        match manager.propose(by, Command::WriteTemplate(template)).await {
-            Ok(_) => {
-                created.ids.push(id);
-                created.warnings.extend(warnings);
-                return Ok(id);
+    let mut field = None;
+    let mut plan = |versions: &mut NewVersions<'_>, _: &Written| {
+        let mut independent = Vec::new();
+        match plan_field(manager, by, grant, key)? {
+            FieldPlan::Exists(id) => field = Some(id),
+            FieldPlan::New { template, warnings } => {
+                field = Some(template.result.id);
+                versions.warn(template.result.id, warnings);
+                independent.push(Command::WriteTemplate(template));
             }
-            Err(CommandRefusal::Rejected(rejection))
-                if attempt < MAX_PROPOSE_ATTEMPTS
-                    && (results::lost_race(&rejection)
-                        || matches!(rejection, Rejection::Exists { .. })) =>
-            {
-                attempt += 1
-            }
-            Err(refusal) => return Err(refusal.into()),
         }
+        Ok(WritePlan { independent, last: None, findings: versions.finish()?.findings })
+    };
+    let mut written = write(manager, by, WriteOptions::default(), &mut plan).await?;
+    let id = field.ok_or_else(|| internal("a field was not planned", key))?;
+    if let Some(secret) = written.secrets.pop() {
+        created.ids.push(id);
+        created.warnings.extend(secret.warnings);
     }
+    Ok(id)
 }
 
 /// Finds or renders the field of a grant. It changes nothing.
-pub(super) fn plan_field<A: OperatorAction>(
+pub(super) fn plan_field(
     manager: &Manager,
-    by: &Authorized<A>,
+    by: &AuthorizedOperator,
     grant: &v1::GrantInput,
     key: &str,
 ) -> Reply<FieldPlan> {

@@ -27,7 +27,7 @@ const WRONG_KEY_DELAY: Duration = Duration::from_secs(1);
 
 type Reply<T> = Result<T, Status>;
 
-/// The gRPC service `Operator` of a locked manager. Its clones share the same data.
+/// The answers of a locked manager. Its clones share the same data.
 #[derive(Clone)]
 pub(crate) struct LockedApi(Arc<UnlockProgress>);
 

@@ -11,7 +11,7 @@ use keyhole_state::{Command, Member, Rejection, State};
 use tonic::Status;
 
 use super::non_empty;
-use crate::authz::{Action, Authorized, act};
+use crate::authz::{Authorized, AuthorizedCaller, act};
 use crate::clock;
 use crate::manager::Manager;
 use crate::peer_reports::ClusterSessions;
@@ -136,7 +136,7 @@ pub(super) async fn transfer_leader(
     describe_one(manager, by, to).await
 }
 
-fn find<A: Action>(manager: &Manager, by: &Authorized<A>, text: &str) -> Reply<u64> {
+fn find(manager: &Manager, by: &AuthorizedCaller, text: &str) -> Reply<u64> {
     let found = manager.view(by, |state| state.find_member(text).map(|member| member.id));
     found.map_err(|e| rejected(&e))
 }
@@ -147,9 +147,9 @@ fn find<A: Action>(manager: &Manager, by: &Authorized<A>, text: &str) -> Reply<u
 ///
 /// A member that has just failed may still look reachable. So only members that have answered since
 /// the beginning of this call count as reachable.
-async fn prepare_vote_removal<A: Action>(
+async fn prepare_vote_removal(
     manager: &Manager,
-    by: &Authorized<A>,
+    by: &AuthorizedCaller,
     id: u64,
 ) -> Reply<BTreeSet<u64>> {
     let started = Instant::now();
@@ -193,9 +193,9 @@ async fn prepare_vote_removal<A: Action>(
 /// Waits until the vote of member `id` no longer counts, and fails if this takes too long. The
 /// operator may switch this manager off as soon as the command returns. If its vote still counted
 /// then, the other managers might have no quorum.
-async fn wait_for_vote_removal<A: Action>(
+async fn wait_for_vote_removal(
     manager: &Manager,
-    by: &Authorized<A>,
+    by: &AuthorizedCaller,
     id: u64,
     is_voter: impl Fn(&RaftStatus) -> bool,
     done: &str,
@@ -213,11 +213,7 @@ async fn wait_for_vote_removal<A: Action>(
     )))
 }
 
-async fn describe_one<A: Action>(
-    manager: &Manager,
-    by: &Authorized<A>,
-    id: u64,
-) -> Reply<v1::ManagerInfo> {
+async fn describe_one(manager: &Manager, by: &AuthorizedCaller, id: u64) -> Reply<v1::ManagerInfo> {
     let managers = describe_all(manager, by, None).await;
     let found = managers.into_iter().find(|manager| manager.member == id);
     found.ok_or_else(|| Status::not_found(format!("no member has the id {id}")))
@@ -225,9 +221,9 @@ async fn describe_one<A: Action>(
 
 /// All managers, as the leader sees them. Without a leader, the answer has what this manager knows.
 /// `sessions` adds what the managers report about themselves.
-pub(super) async fn describe_all<A: Action>(
+pub(super) async fn describe_all(
     manager: &Manager,
-    by: &Authorized<A>,
+    by: &AuthorizedCaller,
     sessions: Option<&ClusterSessions>,
 ) -> Vec<v1::ManagerInfo> {
     let progress = manager.replication_progress().await.ok();

@@ -12,7 +12,7 @@ use keyhole_state::{Availability, Command, LookupIntent, Node, NodeChange, State
 use tonic::Status;
 
 use super::to_status;
-use crate::authz::{Action, Authorized, act};
+use crate::authz::{Authorized, AuthorizedCaller, act};
 use crate::clock;
 use crate::codec::{WireForm, revision_out};
 use crate::labels;
@@ -135,7 +135,7 @@ pub(super) async fn remove(
     })
 }
 
-fn find<A: Action>(manager: &Manager, by: &Authorized<A>, text: &str) -> Reply<(NodeId, String)> {
+fn find(manager: &Manager, by: &AuthorizedCaller, text: &str) -> Reply<(NodeId, String)> {
     manager.view(by, |state| {
         let node = state.find_node(text, LookupIntent::Change);
         node.map(|node| (node.id, node.hostname.clone())).map_err(|e| rejected(&e))

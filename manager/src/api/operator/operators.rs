@@ -10,10 +10,9 @@ use keyhole_wire::tls::Role;
 use keyhole_wire::tls::certificate::{csr_public_key, public_key_digest};
 use tonic::Status;
 
-use super::OperatorAction;
 use super::backup::MAX_RECIPIENTS;
 use super::managers::voter_addresses;
-use crate::authz::{Authorized, act};
+use crate::authz::{Authorized, AuthorizedOperator, act};
 use crate::background::root_ca::wait_for_current_certificate;
 use crate::backup::BackupEncryption;
 use crate::ca::{self, CertificateHolder, ca_number_for_authority, issue_until};
@@ -116,9 +115,9 @@ pub(super) async fn renew(
 ///
 /// Call this only after the command that creates or renews the operator. If the root CA changes
 /// later, the replicated state then knows that this operator needs another certificate.
-fn issue_certificate<A: OperatorAction>(
+fn issue_certificate(
     manager: &Manager,
-    by: &Authorized<A>,
+    by: &AuthorizedOperator,
     id: NodeId,
     csr: &[u8],
 ) -> Reply<v1::OperatorCertificate> {

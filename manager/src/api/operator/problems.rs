@@ -11,14 +11,14 @@ use keyhole_state::problems::{
     UnknownVersionUse, problems,
 };
 use keyhole_state::{Scope, ScopedState, Secret, State};
+use keyhole_wire::quorum::is_writable;
 use tonic::Status;
 
-use super::cluster_info::{self, is_writable};
+use super::cluster_info;
 use super::rollouts;
-use crate::authz::{Action, Authorized};
+use crate::authz::AuthorizedCaller;
 use crate::clock;
 use crate::codec::problem_out;
-use crate::labels::expiry::VersionExpiries;
 use crate::manager::{LIST_PAGE_SIZE, Manager};
 use crate::node_poller::NodeAnswers;
 use crate::node_reports;
@@ -34,9 +34,9 @@ pub(crate) struct ProblemViewer<'a> {
 }
 
 /// The list of problems. `is_current` says whether this manager has caught up with the leader.
-pub(crate) async fn list<A: Action>(
+pub(crate) async fn list(
     manager: &Manager,
-    by: &Authorized<A>,
+    by: &AuthorizedCaller,
     viewer: ProblemViewer<'_>,
     is_current: bool,
 ) -> Result<v1::ProblemList, Status> {
@@ -196,9 +196,9 @@ fn classify_answer(
     }
 }
 
-async fn add_secrets<A: Action>(
+async fn add_secrets(
     manager: &Manager,
-    by: &Authorized<A>,
+    by: &AuthorizedCaller,
     viewer: ProblemViewer<'_>,
     facts: &mut ProblemFacts,
 ) {
@@ -217,11 +217,7 @@ async fn add_secrets<A: Action>(
 }
 
 /// The names of the unused secrets, oldest first.
-async fn unused_secrets<A: Action>(
-    manager: &Manager,
-    by: &Authorized<A>,
-    scope: &Scope,
-) -> Vec<String> {
+async fn unused_secrets(manager: &Manager, by: &AuthorizedCaller, scope: &Scope) -> Vec<String> {
     let mut unused = Vec::new();
     scan_in_batches(manager, by, scope, |scoped, after| {
         let mut last = None;
@@ -240,9 +236,9 @@ async fn unused_secrets<A: Action>(
 
 /// Scans secrets in short batches, because no command can be applied during one. `scan_batch` gets
 /// the last secret of the previous batch, and returns its own last secret, or `None` if it is empty.
-async fn scan_in_batches<A: Action>(
+async fn scan_in_batches(
     manager: &Manager,
-    by: &Authorized<A>,
+    by: &AuthorizedCaller,
     scope: &Scope,
     mut scan_batch: impl FnMut(ScopedState<'_>, Option<SecretId>) -> Option<SecretId>,
 ) {
@@ -255,7 +251,7 @@ async fn scan_in_batches<A: Action>(
 
 fn add_secret(secret: &Secret, facts: &mut ProblemFacts) {
     let soon = facts.now.0.saturating_add(EXPIRY_WARNING_NANOS);
-    for (version, at) in VersionExpiries::from_secret(secret).into_entries() {
+    for (version, at) in secret.expiries() {
         if at.0 <= soon {
             facts.expiries.push((ValueKey { secret: secret.id, version }, at));
         }

@@ -2,72 +2,83 @@
 
 use std::collections::BTreeMap;
 
-use keyhole_domain::{SecretId, Timestamp};
-use keyhole_evidence::idle_project_warnings;
+use keyhole_domain::{SecretId, Version};
 use keyhole_proto::v1;
-use keyhole_secmem::SecretBytes;
-use keyhole_state::{Outcome, ScopedState};
+use keyhole_state::Outcome;
 use tonic::Status;
 
 use super::rollouts::causes_restarts;
-use crate::authz::{Action, Authorized};
-use crate::certificates::has_unreadable_certificate;
+use crate::authz::AuthorizedCaller;
 use crate::codec::revision_out;
-use crate::labels::expiry::{self, VersionExpiries};
 use crate::manager::{AppliedCommand, Manager};
 use crate::status::internal;
 
 type Reply<T> = Result<T, Status>;
 
-/// Warnings about new values, by secret id.
+/// What the reply to a write says beside the new versions. The maps are by the id of a secret.
 #[derive(Debug, Default)]
-pub(super) struct ValueWarnings(BTreeMap<String, Vec<String>>);
+pub(super) struct WriteReport {
+    /// The new versions of results, by the first changed input of each.
+    results: BTreeMap<String, Vec<v1::ResultVersion>>,
+    warnings: BTreeMap<String, Vec<String>>,
+    /// The warnings about no particular secret. The first one in the reply gets them.
+    general: Vec<String>,
+}
 
-impl ValueWarnings {
-    /// Returns when a value expires, and warns if it seems to contain an unreadable certificate.
-    /// `expires_at_nanos` is the protobuf field for `--expires`.
-    pub(super) fn check_expiry(
-        &mut self,
-        id: SecretId,
-        name: &str,
-        value: &SecretBytes,
-        expires_at_nanos: u64,
-    ) -> Option<Timestamp> {
-        let expires = expiry::value_expiry(value.as_slice(), expires_at_nanos);
-        if expires.is_none() && has_unreadable_certificate(value.as_slice()) {
-            let text = format!(
-                "{name} seems to contain a certificate, but its expiry date cannot be read; to be \
-                 warned before it expires, set the date with 'keyhole secret apply --expires DATE'"
-            );
-            self.extend([(id, text)]);
-        }
-        expires
+impl WriteReport {
+    pub(super) fn add_result(&mut self, input: SecretId, result: v1::ResultVersion) {
+        self.results.entry(input.to_string()).or_default().push(result);
     }
 
-    pub(super) fn warn_of_idle_projects(&mut self, scoped: ScopedState<'_>, id: SecretId) {
-        self.extend(idle_project_warnings(scoped, id).into_iter().map(|text| (id, text)));
+    pub(super) fn warn(&mut self, id: SecretId, text: String) {
+        push_new(self.warnings.entry(id.to_string()).or_default(), text);
     }
 
-    pub(super) fn extend(&mut self, warnings: impl IntoIterator<Item = (SecretId, String)>) {
-        for (id, text) in warnings {
-            self.0.entry(id.to_string()).or_default().push(text);
-        }
-    }
-
-    pub(super) fn forget(&mut self, id: SecretId) {
-        self.0.remove(id.as_str());
+    pub(super) fn warn_of_command(&mut self, warnings: Vec<String>) {
+        warnings.into_iter().for_each(|text| push_new(&mut self.general, text));
     }
 
     pub(super) fn add_to(&mut self, mut changed: v1::SecretChanged) -> v1::SecretChanged {
-        changed.warnings.extend(self.0.remove(&changed.id).unwrap_or_default());
+        changed.results = self.results.remove(&changed.id).unwrap_or_default();
+        changed.results.sort_by(|a, b| a.name.cmp(&b.name));
+        changed.warnings.extend(self.warnings.remove(&changed.id).unwrap_or_default());
+        changed.warnings.append(&mut self.general);
         changed
     }
 }
 
+fn push_new(warnings: &mut Vec<String>, text: String) {
+    if !warnings.contains(&text) {
+        warnings.push(text);
+    }
+}
+
+/// The reply to `secret apply`. Each of `items` describes its secret as unchanged, or at least has its id.
+pub(super) fn applied_items(
+    mut items: Vec<v1::secrets_applied::Item>,
+    written: Vec<v1::SecretChanged>,
+    mut report: WriteReport,
+) -> v1::SecretsApplied {
+    let mut written: BTreeMap<_, _> =
+        written.into_iter().map(|secret| (secret.id.clone(), secret)).collect();
+    for item in &mut items {
+        let unchanged = item.secret.take().unwrap_or_default();
+        item.secret = Some(match written.remove(&unchanged.id) {
+            Some(secret) => {
+                item.created = secret.version == Version::FIRST.get();
+                item.rotated = !item.created;
+                secret
+            }
+            None => report.add_to(unchanged),
+        });
+    }
+    v1::SecretsApplied { items }
+}
+
 /// The reply to a change of one secret.
-pub(super) fn secret_changed<A: Action>(
+pub(super) fn secret_changed(
     manager: &Manager,
-    by: &Authorized<A>,
+    by: &AuthorizedCaller,
     applied: &AppliedCommand,
 ) -> Reply<v1::SecretChanged> {
     let changed = secrets_changed(manager, by, applied)?.pop();
@@ -76,9 +87,9 @@ pub(super) fn secret_changed<A: Action>(
 
 /// The reply to a change of several secrets. It has the versions that this change created, even if
 /// there are newer versions by now.
-pub(super) fn secrets_changed<A: Action>(
+pub(super) fn secrets_changed(
     manager: &Manager,
-    by: &Authorized<A>,
+    by: &AuthorizedCaller,
     applied: &AppliedCommand,
 ) -> Reply<Vec<v1::SecretChanged>> {
     let Outcome::Secrets(versions) = &applied.outcome else {
@@ -94,9 +105,9 @@ pub(super) fn secrets_changed<A: Action>(
                     name: secret.map(|secret| secret.name.to_string()).unwrap_or_default(),
                     version: version.get(),
                     revision: Some(revision_out(applied.revision)),
-                    expires_at: secret.map_or(0, |secret| {
-                        VersionExpiries::from_secret(secret).proto_expires_at(*version)
-                    }),
+                    expires_at: secret
+                        .and_then(|secret| secret.expiry(*version))
+                        .map_or(0, |at| at.0),
                     causes_restarts: causes_restarts(state, *id),
                     ..Default::default()
                 }

@@ -3,7 +3,6 @@
 //! A template's *inputs* are the secrets that it refers to. Its *result* is the secret that holds
 //! the rendered text.
 
-use std::collections::{BTreeMap, BTreeSet};
 use std::fmt::Display;
 
 use keyhole_domain::{
@@ -14,17 +13,18 @@ use keyhole_render::{
     RenderedTemplate, TemplateRenderError, is_one_terminated_line, render_template,
 };
 use keyhole_secmem::SecretBytes;
-use keyhole_state::plan::results::RenderBudget;
-use keyhole_state::plan::results::{PendingResult, StoredTemplate, affected_templates};
+use keyhole_state::plan::results::{
+    PendingResult, RenderBudget, StoredTemplate, affected_templates,
+};
 use keyhole_state::{Rejection, RenderedResult, RotateItem, State};
 use tokio::runtime::{Handle, RuntimeFlavor};
-use tokio::sync::MutexGuard;
 use tokio::task::block_in_place;
 use tonic::Status;
 
+use super::replies::WriteReport;
+use super::to_status;
 use super::values::{EmptyValue, SealingKey, open_stored};
-use super::{OperatorAction, to_status};
-use crate::authz::Authorized;
+use crate::authz::AuthorizedOperator;
 use crate::manager::Manager;
 use crate::status::{internal, rejected};
 
@@ -64,10 +64,10 @@ pub(super) fn run_blocking<T>(work: impl FnOnce() -> T) -> T {
 }
 
 /// Returns the result and the warnings about it.
-pub(super) fn render_one<A: OperatorAction>(
+pub(super) fn render_one(
     pending: &PendingResult,
     manager: &Manager,
-    by: &Authorized<A>,
+    by: &AuthorizedOperator,
     template: &ParsedTemplate<'_>,
     budget: &mut RenderBudget,
 ) -> Result<(SecretBytes, Vec<String>), RenderError> {
@@ -140,7 +140,7 @@ pub(super) fn seal(
     value: SecretBytes,
 ) -> Result<RotateItem, Status> {
     let ValueKey { secret: id, version } = pending.key;
-    Ok(RotateItem { id, version, value: key.seal(pending.key, value)? })
+    Ok(RotateItem { id, version, value: key.seal(pending.key, value, None)? })
 }
 
 fn blocked_error(
@@ -155,41 +155,14 @@ fn blocked_error(
     }
 }
 
-/// The new versions of results and the warnings about them, for the reply.
-#[derive(Debug, Default)]
-pub(super) struct ResultReport {
-    /// By the first changed input of each result.
-    versions: BTreeMap<String, Vec<v1::ResultVersion>>,
-    warnings: BTreeMap<String, BTreeSet<String>>,
-}
-
-impl ResultReport {
-    pub(super) fn add_to(&mut self, mut changed: v1::SecretChanged) -> v1::SecretChanged {
-        changed.results = self.versions.remove(&changed.id).unwrap_or_default();
-        changed.results.sort_by(|a, b| a.name.cmp(&b.name));
-        changed.warnings.extend(self.warnings.remove(&changed.id).unwrap_or_default());
-        changed
-    }
-}
-
 /// The results for a command that makes these versions current.
-pub(super) fn render_results<A: OperatorAction>(
+pub(super) fn render_results<'a>(
     manager: &Manager,
-    by: &Authorized<A>,
-    changed: &[RotateItem],
-    empty: EmptyValue,
-) -> Result<(Vec<RenderedResult>, ResultReport), Status> {
-    Ok(render_within_budget(manager, by, changed, empty, &mut RenderBudget::default())?)
-}
-
-/// As [`render_results`], for a request that renders more than once.
-pub(super) fn render_within_budget<'a, A: OperatorAction>(
-    manager: &Manager,
-    by: &Authorized<A>,
+    by: &AuthorizedOperator,
     changed: impl IntoIterator<Item = &'a RotateItem>,
     empty: EmptyValue,
     budget: &mut RenderBudget,
-) -> Result<(Vec<RenderedResult>, ResultReport), RenderError> {
+) -> Result<(Vec<RenderedResult>, WriteReport), RenderError> {
     let pending = manager.read_scoped(by, |scoped| affected_templates(scoped, changed));
     if pending.is_empty() {
         return Ok(Default::default());
@@ -197,15 +170,15 @@ pub(super) fn render_within_budget<'a, A: OperatorAction>(
     run_blocking(|| render_all(manager, by, pending, empty, budget))
 }
 
-fn render_all<A: OperatorAction>(
+fn render_all(
     manager: &Manager,
-    by: &Authorized<A>,
+    by: &AuthorizedOperator,
     pending: Vec<StoredTemplate>,
     empty: EmptyValue,
     budget: &mut RenderBudget,
-) -> Result<(Vec<RenderedResult>, ResultReport), RenderError> {
+) -> Result<(Vec<RenderedResult>, WriteReport), RenderError> {
     let mut results = Vec::new();
-    let mut report = ResultReport::default();
+    let mut report = WriteReport::default();
     let mut size = 0;
     for StoredTemplate { pending, text, current } in pending {
         let text = open_stored(
@@ -231,32 +204,14 @@ fn render_all<A: OperatorAction>(
         if size > MAX_RESULTS_BYTES {
             return Err(rejected(&Rejection::ResultsTooLarge).into());
         }
-        if let Some(cause) = pending
-            .inputs
-            .iter()
-            .find(|input| input.is_new)
-            .map(|input| input.key.secret.to_string())
-        {
-            let versions =
-                pending.name.map(|name| v1::ResultVersion { name, version: result.version.get() });
-            report.versions.entry(cause.clone()).or_default().extend(versions);
-            report.warnings.entry(cause).or_default().extend(warnings);
+        if let Some(cause) = pending.inputs.iter().find(|input| input.is_new) {
+            let cause = cause.key.secret;
+            if let Some(name) = pending.name {
+                report.add_result(cause, v1::ResultVersion { name, version: result.version.get() });
+            }
+            warnings.into_iter().for_each(|text| report.warn(cause, text));
         }
         results.push(RenderedResult::Changed(result));
     }
     Ok((results, report))
-}
-
-/// Whether a command lost a race with another one, and must be built again from the new state.
-pub(super) fn lost_race(refusal: &Rejection) -> bool {
-    matches!(
-        refusal,
-        Rejection::VersionRaced { .. } | Rejection::Epoch { .. } | Rejection::ResultsRaced
-    )
-}
-
-/// Serialises retries. Otherwise, only one of many concurrent rotations of a template's inputs would
-/// succeed in each round.
-pub(super) async fn retry_lock(manager: &Manager, attempt: usize) -> Option<MutexGuard<'_, ()>> {
-    if attempt > 1 { Some(manager.retry_lock.lock().await) } else { None }
 }

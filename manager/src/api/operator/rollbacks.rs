@@ -4,16 +4,17 @@ use keyhole_domain::{SecretId, ValueKey, Version};
 use keyhole_evidence::{RemovedParty, removed_parties_knowing};
 use keyhole_proto::v1;
 use keyhole_state::plan::rollback::{RollbackPlan, decided_canary, split_item_warnings};
-use keyhole_state::{Command, Outcome, Rejection, RotateItem, State};
+use keyhole_state::{Command, Outcome, Rejection, State};
 use tonic::Status;
 
-use super::key_pairs::KeyPairs;
-use super::replies::{ValueWarnings, secret_changed, secrets_changed};
+use super::replies::{secret_changed, secrets_changed};
 use super::secrets::find;
-use super::values::{EmptyValue, open_stored};
-use super::{abandoned_canaries, results};
+use super::values::EmptyValue;
+use super::write::{
+    CheckedVersions, NewVersions, WriteOptions, WritePlan, Writer, Written, mismatch_policy, write,
+};
 use crate::authz::{Authorized, act};
-use crate::manager::{AppliedCommand, CommandRefusal, MAX_PROPOSE_ATTEMPTS, Manager};
+use crate::manager::{AppliedCommand, CommandRefusal, Manager};
 use crate::status::{invalid, rejected};
 
 type By = Authorized<act::RollbackSecret>;
@@ -31,13 +32,8 @@ pub(super) async fn rollback_one(
         return end_canary(manager, by, id, version, requested == Some(version), &request.reason)
             .await;
     }
-    let change = async {
-        Ok(roll_back(manager, by, &[(id, requested)], request.force)
-            .await?
-            .pop()
-            .unwrap_or_default())
-    };
-    abandoned_canaries::with_warnings(manager, by, change).await
+    let options = options(request.force, request.ask);
+    Ok(roll_back(manager, by, &[(id, requested)], options).await?.pop().unwrap_or_default())
 }
 
 pub(super) async fn rollback_many(
@@ -53,54 +49,50 @@ pub(super) async fn rollback_many(
         let (id, _) = find(manager, by, &item.secret)?;
         requested.push((id, Version::new(item.to)));
     }
-    Ok(v1::SecretsChanged { secrets: roll_back(manager, by, &requested, request.force).await? })
+    let options = options(request.force, request.ask);
+    Ok(v1::SecretsChanged { secrets: roll_back(manager, by, &requested, options).await? })
+}
+
+fn options(force: bool, ask: bool) -> WriteOptions<'static> {
+    WriteOptions {
+        empty: EmptyValue::Allowed,
+        mismatch: mismatch_policy(force),
+        writer: Writer::operator(ask),
+        ..WriteOptions::default()
+    }
 }
 
 async fn roll_back(
     manager: &Manager,
     by: &By,
     requested: &[(SecretId, Option<Version>)],
-    force: bool,
+    options: WriteOptions<'_>,
 ) -> Reply<Vec<v1::SecretChanged>> {
-    let mut attempt = 1;
-    loop {
-        let _retry_guard = results::retry_lock(manager, attempt).await;
+    let mut targets = Vec::new();
+    let mut plan = |versions: &mut NewVersions<'_>, _: &Written| {
         let plan = manager
             .view(by, |state| RollbackPlan::new(state, requested))
             .map_err(|e| rejected(&e))?;
-        let mut pairs = KeyPairs::new(manager, by);
-        let mut warnings = ValueWarnings::default();
-        for &RotateItem { id, version, ref value } in &plan.items {
-            pairs.add_value(
-                id,
-                &open_stored(manager, by, ValueKey { secret: id, version }, value)?,
-            )?;
-            warnings.extend(manager.view(by, |state| exposure_warnings(state, id, version)));
+        for item in &plan.items {
+            versions.restore(item)?;
+            let warnings =
+                manager.view(by, |state| exposure_warnings(state, item.id, item.version));
+            versions.warn(item.id, warnings);
         }
-        warnings.extend(manager.read_scoped(by, |scoped| split_item_warnings(scoped, &plan.items)));
-        let broken = pairs.check(&plan.items, force)?;
-        warnings.extend(broken.warnings);
-
-        let (results, mut report) =
-            results::render_results(manager, by, &plan.items, EmptyValue::Allowed)?;
-        let level = manager.view(by, State::level);
-        let Some(command) = plan.command(level, results, broken.mismatches) else {
-            return secrets_changed(manager, by, &unchanged(manager, by, &plan.targets));
-        };
-
-        match manager.propose(by, command).await {
-            Ok(applied) => {
-                let secrets = secrets_changed(manager, by, &applied)?.into_iter();
-                return Ok(secrets.map(|secret| warnings.add_to(report.add_to(secret))).collect());
-            }
-            Err(CommandRefusal::Rejected(rejection))
-                if results::lost_race(&rejection) && attempt < MAX_PROPOSE_ATTEMPTS =>
-            {
-                attempt += 1
-            }
-            Err(refusal) => return Err(refusal.into()),
+        for (id, text) in manager.read_scoped(by, |scoped| split_item_warnings(scoped, &plan.items))
+        {
+            versions.warn(id, [text]);
         }
+        let CheckedVersions { results, mismatches, findings } = versions.finish()?;
+        let command = plan.command(manager.view(by, State::level), results, mismatches);
+        targets = plan.targets;
+        Ok(WritePlan::single(command, findings))
+    };
+    let written = write(manager, by, options, &mut plan).await?;
+    if written.secrets.is_empty() {
+        return secrets_changed(manager, by, &unchanged(manager, by, &targets));
     }
+    Ok(written.secrets)
 }
 
 /// The outcome to report if these versions are already current.
@@ -109,7 +101,7 @@ fn unchanged(manager: &Manager, by: &By, current: &[ValueKey]) -> AppliedCommand
     AppliedCommand { revision: manager.view(by, State::revision), outcome }
 }
 
-fn exposure_warnings(state: &State, id: SecretId, version: Version) -> Vec<(SecretId, String)> {
+fn exposure_warnings(state: &State, id: SecretId, version: Version) -> Vec<String> {
     let Some(secret) = state.secrets().get(&id) else { return Vec::new() };
     let mut warnings = Vec::new();
     for known in removed_parties_knowing(state, secret, version) {
@@ -127,7 +119,7 @@ fn exposure_warnings(state: &State, id: SecretId, version: Version) -> Vec<(Secr
             "version {version} of {name} {who}; if it may be compromised, rotate it and see \
              'keyhole audit exposed {option}'"
         );
-        warnings.push((id, warning));
+        warnings.push(warning);
     }
     warnings
 }

@@ -13,8 +13,7 @@ use keyhole_state::problems::Problem;
 use keyhole_state::{FindingKind, LookupIntent, Rollout, Scope, ScopedState, Service, State};
 use tonic::Status;
 
-use super::OperatorAction;
-use crate::authz::{Action, Authorized, act};
+use crate::authz::{Authorized, AuthorizedCaller, AuthorizedOperator, act};
 use crate::manager::Manager;
 use crate::rollouts::{
     ObservedRollout, Purpose, SERVICES_PER_POLL, observe, poll, unobserved, with_silent_nodes,
@@ -83,9 +82,9 @@ pub(super) fn causes_restarts(state: &State, secret: SecretId) -> bool {
 }
 
 /// Whether all services that have got a new version of the secret are known to be healthy.
-pub(super) async fn are_healthy<A: OperatorAction>(
+pub(super) async fn are_healthy(
     manager: &Manager,
-    by: &Authorized<A>,
+    by: &AuthorizedOperator,
     secret: SecretId,
 ) -> bool {
     let services = manager.view(by, |state| {
@@ -217,9 +216,9 @@ fn replica_state_out(state: ReplicaState) -> replica_info::State {
 }
 
 /// The lines for `keyhole status`. Beyond the most recent rollouts, they come from the leader's record.
-pub(super) async fn problems<A: Action>(
+pub(super) async fn problems(
     manager: &Manager,
-    by: &Authorized<A>,
+    by: &AuthorizedCaller,
     scope: &Scope,
 ) -> Vec<Problem> {
     let (recent, mut observed) = manager.view(by, |state| {

@@ -8,21 +8,22 @@ use std::collections::BTreeSet;
 use keyhole_domain::{SecretId, SecretName, ValueKey, Version, min_level};
 use keyhole_proto::v1;
 use keyhole_proto::v1::rotate_at_source_request::{Begin, Deliver, End, Ended, Step};
+use keyhole_state::plan::key_pairs::MismatchPolicy;
 use keyhole_state::plan::rotator_run::{format_run, parse_run};
 use keyhole_state::{
-    Command, Credential, CredentialStatus, LookupIntent, Rotation, ScopedState, Secret, SourceStep,
-    State,
+    Command, Credential, CredentialStatus, LookupIntent, RotateItem, Rotation, ScopedState, Secret,
+    SourceStep, State,
 };
 use tonic::Status;
 
 use super::credential_users::usage;
-use super::expiries::{ExpiringVersion, record_expiries};
-use super::replies::secret_changed;
-use super::values::{EmptyValue, SealingKey, open_sent, seal_info};
-use super::{OperatorAction, results, rollouts, to_status};
-use crate::authz::{Authorized, act};
-use crate::labels::expiry;
-use crate::manager::{AppliedCommand, CommandRefusal, MAX_PROPOSE_ATTEMPTS, Manager, entropy};
+use super::values::{open_sent, seal_info};
+use super::write::{
+    CheckedVersions, NewVersions, WriteOptions, WritePlan, Writer, Written, requested_expiry, write,
+};
+use super::{rollouts, to_status};
+use crate::authz::{Authorized, AuthorizedOperator, act};
+use crate::manager::{AppliedCommand, Manager, entropy};
 use crate::seal::{InputOpener, InputPurpose};
 use crate::status::{invalid, rejected};
 
@@ -56,7 +57,7 @@ pub(super) async fn list(
     Ok(visible_rotations(manager, by))
 }
 
-fn visible_rotations<A: OperatorAction>(manager: &Manager, by: &Authorized<A>) -> v1::RotationList {
+fn visible_rotations(manager: &Manager, by: &AuthorizedOperator) -> v1::RotationList {
     manager.read_scoped(by, |scoped| {
         let rotations = scoped
             .state
@@ -231,9 +232,9 @@ async fn revoke(
     Ok(reply)
 }
 
-fn existing_or_new_id<A: OperatorAction>(
+fn existing_or_new_id(
     manager: &Manager,
-    by: &Authorized<A>,
+    by: &AuthorizedOperator,
     name: &SecretName,
 ) -> Reply<SecretId> {
     match manager.view(by, |state| state.secret_id(name)) {
@@ -250,49 +251,33 @@ async fn deliver(
 ) -> Reply<v1::SecretChanged> {
     let id = existing_or_new_id(manager, by, name)?;
     let run = manager.view(by, |state| parse_run(state, &delivery.run)).map_err(to_status)?;
-    let mut attempt = 1;
-    loop {
-        let _retry_guard = results::retry_lock(manager, attempt).await;
-        let next = manager.view(by, |state| {
+    let options = WriteOptions {
+        // Nobody could add `--force`, and the other half may have a source of its own.
+        mismatch: MismatchPolicy::Hold,
+        expires_at: requested_expiry(delivery.expires_at),
+        writer: Writer::Rotator,
+        ..WriteOptions::default()
+    };
+    let mut plan = |versions: &mut NewVersions<'_>, _: &Written| {
+        let version = manager.view(by, |state| {
             state.secrets().get(&id).map_or(Version::FIRST, |secret| secret.last.next())
         });
-        let key = SealingKey::current(manager, by)?;
-        let (value, expires) = {
-            let info = seal_info(manager, by);
-            let mut opener = InputOpener::new(&manager.input_key, &info);
-            let value = open_sent(
-                &mut opener,
-                InputPurpose::Rotate,
-                name.as_str(),
-                delivery.value.as_ref(),
-                EmptyValue::Refused,
-            )?;
-            let expires = expiry::value_expiry(value.as_slice(), delivery.expires_at);
-            (key.seal(ValueKey { secret: id, version: next }, value)?, expires)
-        };
+        let info = seal_info(manager, by);
+        let opener = &mut InputOpener::new(&manager.input_key, &info);
+        let sent = delivery.value.as_ref();
+        let value = open_sent(opener, InputPurpose::Rotate, name.as_str(), sent, options.empty)?;
+        let RotateItem { value, .. } =
+            versions.add(name.as_str(), ValueKey { secret: id, version }, value)?;
 
-        let credential = delivery.credential.clone();
-        let item = keyhole_state::RotateItem { id, version: next, value };
-        let (results, mut report) =
-            results::render_results(manager, by, std::slice::from_ref(&item), EmptyValue::Refused)?;
-        let step =
-            SourceStep::Deliver { run, credential, version: next, value: item.value, results };
-        match manager.propose(by, Command::RotateAtSource { id, step }).await {
-            Ok(applied) => {
-                let expiring = expires.map(|at| ExpiringVersion { id, version: next, at });
-                // The role `rotator` may not change labels.
-                let by_manager = Authorized::for_own_work(manager.own.member);
-                record_expiries(manager, &by_manager, expiring.into_iter().collect()).await;
-                return secret_changed(manager, by, &applied).map(|changed| report.add_to(changed));
-            }
-            Err(CommandRefusal::Rejected(rejection))
-                if results::lost_race(&rejection) && attempt < MAX_PROPOSE_ATTEMPTS =>
-            {
-                attempt += 1;
-            }
-            Err(refusal) => return Err(refusal.into()),
+        let CheckedVersions { results, mut mismatches, findings } = versions.finish()?;
+        if manager.view(by, State::level) < min_level::ROTATOR_MISMATCHES {
+            mismatches.clear();
         }
-    }
+        let credential = delivery.credential.clone();
+        let step = SourceStep::Deliver { run, credential, version, value, results, mismatches };
+        Ok(WritePlan::single(Some(Command::RotateAtSource { id, step }), findings))
+    };
+    write(manager, by, options, &mut plan).await?.into_only()
 }
 
 fn parse_version(version: u64) -> Reply<Version> {

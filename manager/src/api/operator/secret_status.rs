@@ -110,8 +110,9 @@ fn describe(
     secret: &Secret,
     holder_reports: &HolderReports,
 ) -> v1::SecretDelivery {
-    let holders = holder_reports.holders(scoped.state, secret);
-    let (tasks, hidden) = rows::task_rows(scoped, secret, holder_reports, &holders);
+    let reports = holder_reports.reports(scoped.state);
+    let holders = keyhole_evidence::holders(scoped.state, &reports, secret);
+    let (tasks, hidden) = rows::task_rows(scoped, secret, holder_reports, &reports, &holders);
     let mut status = v1::SecretDelivery {
         id: secret.id.to_string(),
         name: secret.name.to_string(),

@@ -3,29 +3,25 @@
 //! Invariant: operators send a value sealed to this process, and never get it back. The value is in
 //! plaintext only in locked memory, until it is sealed for the Raft log.
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 
-use keyhole_domain::{SecretId, SecretName, ValueKey, Version};
+use keyhole_domain::{SecretId, SecretName, ValueKey};
 use keyhole_proto::v1;
 use keyhole_state::plan::labels::edit_labels;
 use keyhole_state::plan::secret_removal::{explain_rejection, next_previous_spec};
-use keyhole_state::{
-    Command, LookupIntent, Mismatch, Rejection, RotateItem, ScopedState, Secret, State,
-};
+use keyhole_state::{Command, LookupIntent, Rejection, ScopedState, Secret, State};
 use tonic::Status;
 
-use super::expiries::record_expiries;
-use super::expiries::{ExpiringVersion, initial_labels};
-use super::key_pairs::KeyPairs;
 use super::replies::secret_changed;
-use super::replies::{ValueWarnings, secrets_changed};
-use super::values::EmptyValue;
-use super::values::{SealingKey, open_sent, seal_info};
-use super::{OperatorAction, canaries, results, to_status};
-use crate::authz::{Authorized, act};
+use super::to_status;
+use super::values::{EmptyValue, open_sent, seal_info};
+use super::write::{
+    CheckedVersions, NewVersions, WriteOptions, WritePlan, Writer, Written, mismatch_policy,
+    requested_expiry, write,
+};
+use crate::authz::{Authorized, AuthorizedOperator, act};
 use crate::labels;
-use crate::labels::expiry::VersionExpiries;
-use crate::manager::{CommandRefusal, LIST_PAGE_SIZE, MAX_PROPOSE_ATTEMPTS, Manager, entropy};
+use crate::manager::{CommandRefusal, LIST_PAGE_SIZE, MAX_PROPOSE_ATTEMPTS, Manager};
 use crate::seal::{InputOpener, InputPurpose};
 use crate::status::{invalid, rejected};
 
@@ -53,32 +49,21 @@ pub(super) async fn create(
 ) -> Reply<v1::SecretChanged> {
     let name: SecretName = request.name.parse().map_err(invalid)?;
     let labels = labels::parse(request.labels)?;
-    let id = SecretId::from_entropy(entropy()?);
-    let mut attempt = 1;
-    loop {
-        let key = SealingKey::current(manager, by)?;
-        let value = {
-            let info = seal_info(manager, by);
-            let opener = &mut InputOpener::new(&manager.input_key, &info);
-            let empty = EmptyValue::policy(manager, by, request.allow_empty);
-            open_sent(opener, InputPurpose::Create, &request.name, request.value.as_ref(), empty)?
-        };
-        let mut warnings = ValueWarnings::default();
-        let expires = warnings.check_expiry(id, &request.name, &value, request.expires_at);
-        let value = key.seal(ValueKey { secret: id, version: Version::FIRST }, value)?;
-        let name = name.clone();
-        let labels = initial_labels(&labels, expires);
-        match manager.propose(by, Command::CreateSecret { id, name, labels, value }).await {
-            Ok(applied) => return Ok(warnings.add_to(secret_changed(manager, by, &applied)?)),
-            // The value key was replaced in the meantime, so seal the value again.
-            Err(CommandRefusal::Rejected(Rejection::Epoch { .. }))
-                if attempt < MAX_PROPOSE_ATTEMPTS =>
-            {
-                attempt += 1
-            }
-            Err(refusal) => return Err(refusal.into()),
-        }
-    }
+    let options = WriteOptions {
+        empty: EmptyValue::policy(manager, by, request.allow_empty),
+        expires_at: requested_expiry(request.expires_at),
+        writer: Writer::operator(request.ask),
+        ..WriteOptions::default()
+    };
+    let mut plan = |versions: &mut NewVersions<'_>, _: &Written| {
+        let info = seal_info(manager, by);
+        let opener = &mut InputOpener::new(&manager.input_key, &info);
+        let sent = request.value.as_ref();
+        let value = open_sent(opener, InputPurpose::Create, &request.name, sent, options.empty)?;
+        let (_, command) = versions.create(name.clone(), labels.clone(), value)?;
+        Ok(WritePlan::single(Some(command), versions.finish()?.findings))
+    };
+    write(manager, by, options, &mut plan).await?.into_only()
 }
 
 pub(super) async fn rotate(
@@ -89,81 +74,40 @@ pub(super) async fn rotate(
     if request.items.is_empty() {
         return Err(invalid("specify at least one secret to rotate"));
     }
-    let mut attempt = 1;
-    loop {
-        let _retry_guard = results::retry_lock(manager, attempt).await;
-        let SealedRotation { items, mismatches, expiring, mut warnings } =
-            seal_rotation(manager, by, &request)?;
-        let empty = EmptyValue::policy(manager, by, request.allow_empty);
-        let (results, mut report) = results::render_results(manager, by, &items, empty)?;
-        let rotation = Command::RotateSecrets { items, results, mismatches };
-        let rotation =
-            canaries::wrap_in_canary(manager, by, rotation, request.trial.as_ref()).await?;
-        match manager.propose(by, rotation).await {
-            Ok(applied) => {
-                record_expiries(manager, by, expiring).await;
-                let secrets = secrets_changed(manager, by, &applied)?.into_iter();
-                return Ok(v1::SecretsChanged {
-                    secrets: secrets.map(|secret| warnings.add_to(report.add_to(secret))).collect(),
-                });
-            }
-            // Another rotation was faster, or the value key was replaced. Each value is sealed for
-            // one version and under one key. So seal all values again.
-            Err(CommandRefusal::Rejected(rejection))
-                if results::lost_race(&rejection) && attempt < MAX_PROPOSE_ATTEMPTS =>
-            {
-                attempt += 1;
-            }
-            Err(refusal) => return Err(refusal.into()),
+    let options = WriteOptions {
+        empty: EmptyValue::policy(manager, by, request.allow_empty),
+        mismatch: mismatch_policy(request.force),
+        expires_at: requested_expiry(request.expires_at),
+        writer: Writer::operator(request.ask),
+        dry_run: false,
+        canary: request.trial.as_ref(),
+    };
+    let mut plan = |versions: &mut NewVersions<'_>, _: &Written| {
+        let keys = manager.read_scoped(by, |scoped| next_versions(scoped, &request))?;
+        let info = seal_info(manager, by);
+        let opener = &mut InputOpener::new(&manager.input_key, &info);
+        let mut items = Vec::new();
+        for (item, key) in request.items.iter().zip(keys) {
+            let sent = item.value.as_ref();
+            let value = open_sent(opener, InputPurpose::Rotate, &item.secret, sent, options.empty)?;
+            items.push(versions.add(&item.secret, key, value)?);
         }
-    }
+        let CheckedVersions { results, mismatches, findings } = versions.finish()?;
+        Ok(WritePlan::single(Some(Command::RotateSecrets { items, results, mismatches }), findings))
+    };
+    Ok(v1::SecretsChanged { secrets: write(manager, by, options, &mut plan).await?.secrets })
 }
 
-/// The values of a request, each sealed for the next version of its secret.
-struct SealedRotation {
-    items: Vec<RotateItem>,
-    mismatches: Vec<Mismatch>,
-    expiring: Vec<ExpiringVersion>,
-    warnings: ValueWarnings,
-}
-
-fn seal_rotation(
-    manager: &Manager,
-    by: &Authorized<act::RotateSecrets>,
+fn next_versions(
+    scoped: ScopedState<'_>,
     request: &v1::RotateSecretsRequest,
-) -> Reply<SealedRotation> {
-    let items = &request.items;
-    let key = SealingKey::current(manager, by)?;
-    let next: Result<Vec<(SecretId, Version)>, Rejection> = manager.read_scoped(by, |scoped| {
-        items
-            .iter()
-            .map(|item| {
-                let secret = scoped.find_secret(&item.secret, LookupIntent::Change)?;
-                Ok((secret.id, secret.last.next()))
-            })
-            .collect()
+) -> Reply<Vec<ValueKey>> {
+    let next = request.items.iter().map(|item| {
+        let secret =
+            scoped.find_secret(&item.secret, LookupIntent::Change).map_err(|e| rejected(&e))?;
+        Ok(ValueKey { secret: secret.id, version: secret.last.next() })
     });
-    let next = next.map_err(|e| rejected(&e))?;
-    let info = seal_info(manager, by);
-    let mut opener = InputOpener::new(&manager.input_key, &info);
-    let mut expiring = Vec::new();
-    let mut warnings = ValueWarnings::default();
-    let mut pairs = KeyPairs::new(manager, by);
-    let empty = EmptyValue::policy(manager, by, request.allow_empty);
-    let mut sealed = Vec::new();
-    for (item, (id, version)) in items.iter().zip(next) {
-        let value =
-            open_sent(&mut opener, InputPurpose::Rotate, &item.secret, item.value.as_ref(), empty)?;
-        let expires = warnings.check_expiry(id, &item.secret, &value, request.expires_at);
-        pairs.add_value(id, &value)?;
-        manager.read_scoped(by, |scoped| warnings.warn_of_idle_projects(scoped, id));
-        let value = key.seal(ValueKey { secret: id, version }, value)?;
-        expiring.extend(expires.map(|at| ExpiringVersion { id, version, at }));
-        sealed.push(RotateItem { id, version, value });
-    }
-    let broken = pairs.check(&sealed, request.force)?;
-    warnings.extend(broken.warnings);
-    Ok(SealedRotation { items: sealed, mismatches: broken.mismatches, expiring, warnings })
+    next.collect()
 }
 
 pub(super) async fn update(
@@ -262,9 +206,9 @@ pub(super) async fn inspect(
 }
 
 /// The id and the name of the secret to change.
-pub(super) fn find<A: OperatorAction>(
+pub(super) fn find(
     manager: &Manager,
-    by: &Authorized<A>,
+    by: &AuthorizedOperator,
     text: &str,
 ) -> Reply<(SecretId, String)> {
     manager.read_scoped(by, |scoped| {
@@ -275,7 +219,7 @@ pub(super) fn find<A: OperatorAction>(
 
 pub(super) fn info(scoped: ScopedState<'_>, secret: &Secret) -> v1::SecretInfo {
     let pinned = scoped.state.pinned_versions(secret.id);
-    let expiries = VersionExpiries::from_secret(secret);
+    let expiries: BTreeMap<_, _> = secret.expiries().collect();
     let templates: BTreeSet<String> = scoped
         .state
         .templates_of(secret.id)
@@ -297,7 +241,7 @@ pub(super) fn info(scoped: ScopedState<'_>, secret: &Secret) -> v1::SecretInfo {
         size: stored.value.size(),
         current: version == secret.current,
         pinned: pinned.contains(&version),
-        expires_at: expiries.proto_expires_at(version),
+        expires_at: expiries.get(&version).map_or(0, |at| at.0),
     });
     v1::SecretInfo {
         id: secret.id.to_string(),

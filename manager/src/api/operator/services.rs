@@ -16,8 +16,8 @@ use keyhole_wire::records::{update_config, update_config_record};
 use tonic::Status;
 
 use super::fields::with_fields;
-use super::{OperatorAction, non_empty, to_status};
-use crate::authz::{Action, Authorized, act};
+use super::{non_empty, to_status};
+use crate::authz::{Authorized, AuthorizedCaller, AuthorizedOperator, act};
 use crate::codec::revision_out;
 use crate::labels;
 use crate::manager::{AppliedCommand, LIST_PAGE_SIZE, Manager, entropy};
@@ -121,11 +121,7 @@ pub(super) async fn inspect(
 }
 
 /// The id and the name of the service to change.
-fn find<A: OperatorAction>(
-    manager: &Manager,
-    by: &Authorized<A>,
-    text: &str,
-) -> Reply<(ServiceId, String)> {
+fn find(manager: &Manager, by: &AuthorizedOperator, text: &str) -> Reply<(ServiceId, String)> {
     manager.read_scoped(by, |scoped| {
         let service = scoped.find_service(text, LookupIntent::Change).map_err(|e| rejected(&e))?;
         Ok((service.id, service.name.to_string()))
@@ -176,9 +172,9 @@ fn grant_args(input: &v1::GrantInput) -> GrantArgs<'_> {
     }
 }
 
-fn service_changed<A: Action>(
+fn service_changed(
     manager: &Manager,
-    by: &Authorized<A>,
+    by: &AuthorizedCaller,
     applied: &AppliedCommand,
     id: ServiceId,
 ) -> Reply<v1::ServiceChanged> {

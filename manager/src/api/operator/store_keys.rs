@@ -8,7 +8,7 @@ use keyhole_wire::unlock_key::unlock_key_text;
 use tonic::Status;
 
 use super::cluster_info::describe;
-use crate::authz::{Action, Authorized, act};
+use crate::authz::{Authorized, AuthorizedCaller, act};
 use crate::background::store_keys::{new_store_keys, open_unlock_key};
 use crate::manager::{CommandRefusal, MAX_PROPOSE_ATTEMPTS, Manager};
 use crate::status::{internal, invalid};
@@ -110,11 +110,7 @@ async fn reveal_unlock_key(
     Ok(v1::UnlockKeyReply { key: Some(key), number })
 }
 
-async fn renew<A: Action>(
-    manager: &Manager,
-    by: &Authorized<A>,
-    reason: RenewalReason,
-) -> Reply<()> {
+async fn renew(manager: &Manager, by: &AuthorizedCaller, reason: RenewalReason) -> Reply<()> {
     for attempt in 1.. {
         let new = manager.view_cluster(by, |state, cluster| {
             new_store_keys(state, cluster, reason)

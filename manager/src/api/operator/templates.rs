@@ -1,10 +1,8 @@
 //! Writes the templates of `secret apply --template`.
 //!
 //! A template's *result* is the secret that holds its rendered text.
-//!
-//! Invariant: all templates of a request are rendered and checked before the first one is written.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 
 use keyhole_domain::{
     Labels, ParsedTemplate, Revision, SecretId, SecretName, ValueKey, Version, min_level,
@@ -19,11 +17,13 @@ use keyhole_state::{
 };
 use tonic::Status;
 
+use super::replies::applied_items;
 use super::values::{EmptyValue, SealingKey, open_sent, open_stored, seal_info};
-use super::{OperatorAction, results, to_status};
-use crate::authz::{Action, Authorized, act};
+use super::write::{NewVersions, WriteOptions, WritePlan, Written, write};
+use super::{results, to_status};
+use crate::authz::{Authorized, AuthorizedOperator, act};
 use crate::codec::revision_out;
-use crate::manager::{CommandRefusal, MAX_PROPOSE_ATTEMPTS, Manager, entropy};
+use crate::manager::{Manager, entropy};
 use crate::seal::{InputOpener, InputPurpose};
 use crate::status::{internal, invalid, rejected};
 
@@ -32,8 +32,6 @@ const NEW_SECRET_INDEX: u64 = 0;
 
 type Reply<T> = Result<T, Status>;
 type AppliedItem = v1::secrets_applied::Item;
-/// The replies for templates, by their index in the request.
-type Replies = BTreeMap<usize, AppliedItem>;
 
 /// Creates or updates the templates of a request, whose names the caller has already validated.
 pub(super) async fn apply(
@@ -47,93 +45,29 @@ pub(super) async fn apply(
         ));
     }
 
-    let mut done = Replies::new();
-    for attempt in 1.. {
-        let _retry_guard = results::retry_lock(manager, attempt).await;
-        let (replies, commands) = plan_writes(manager, by, request, &mut done)?;
-        let commands = match manager.check_batch(by, commands) {
-            Ok(commands) => commands,
-            Err(refusal) if should_retry(&refusal, attempt) => continue,
-            Err(refusal) => return Err(refusal.into()),
-        };
-        if request.dry_run {
-            done.extend(replies);
-            break;
+    let mut replies = vec![AppliedItem::default(); request.items.len()];
+    let mut plan = |versions: &mut NewVersions<'_>, written: &Written| {
+        let done: BTreeSet<&str> = written.secrets.iter().map(|secret| &*secret.id).collect();
+        let info = seal_info(manager, by);
+        let opener = &mut InputOpener::new(&manager.input_key, &info);
+        let mut independent = Vec::new();
+        for (item, reply) in request.items.iter().zip(&mut replies) {
+            let sent = item.value.as_ref();
+            let text =
+                open_sent(opener, InputPurpose::Apply, &item.secret, sent, EmptyValue::Refused)?;
+            if reply.secret.as_ref().is_some_and(|secret| done.contains(secret.id.as_str())) {
+                continue;
+            }
+            let (planned, command) =
+                plan_template(manager, by, request, &item.secret, text, versions)?;
+            *reply = AppliedItem { labelled: planned.labelled || reply.labelled, ..planned };
+            independent.extend(command);
         }
-        match propose_writes(manager, by, replies, commands, &mut done).await {
-            Ok(()) => break,
-            Err(refusal) if should_retry(&refusal, attempt) => continue,
-            Err(refusal) => return Err(report_partial_failure(refusal.into(), &done)),
-        }
-    }
-    Ok(v1::SecretsApplied { items: done.into_values().collect() })
-}
-
-/// Returns the replies and commands for the templates that still have to be written, in the same
-/// order. Adds the templates that are up to date to `done`.
-fn plan_writes(
-    manager: &Manager,
-    by: &Authorized<act::ApplySecrets>,
-    request: &v1::ApplySecretsRequest,
-    done: &mut Replies,
-) -> Reply<(Replies, Vec<Command>)> {
-    let info = seal_info(manager, by);
-    let mut opener = InputOpener::new(&manager.input_key, &info);
-    let mut replies = Replies::new();
-    let mut commands = Vec::new();
-    for (index, item) in request.items.iter().enumerate() {
-        let text = open_sent(
-            &mut opener,
-            InputPurpose::Apply,
-            &item.secret,
-            item.value.as_ref(),
-            EmptyValue::Refused,
-        )?;
-        let (reply, command) = plan_template(manager, by, request, &item.secret, text)?;
-        if done.contains_key(&index) {
-            continue;
-        }
-        if let Some(command) = command {
-            replies.insert(index, reply);
-            commands.push(command);
-        } else {
-            done.insert(index, reply);
-        }
-    }
-    Ok((replies, commands))
-}
-
-/// Proposes the commands one by one, and moves the reply for each success to `done`.
-async fn propose_writes(
-    manager: &Manager,
-    by: &Authorized<act::ApplySecrets>,
-    replies: Replies,
-    commands: Vec<Command>,
-    done: &mut Replies,
-) -> Result<(), CommandRefusal> {
-    for ((index, mut reply), command) in replies.into_iter().zip(commands) {
-        let applied = manager.propose(by, command).await?;
-        reply.secret.get_or_insert_default().revision = Some(revision_out(applied.revision));
-        done.insert(index, reply);
-    }
-    Ok(())
-}
-
-fn should_retry(refusal: &CommandRefusal, attempt: usize) -> bool {
-    let CommandRefusal::Rejected(rejection) = refusal else { return false };
-    attempt < MAX_PROPOSE_ATTEMPTS
-        && (results::lost_race(rejection)
-            || matches!(rejection, Rejection::OutOfSequence { .. } | Rejection::Exists { .. }))
-}
-
-fn report_partial_failure(error: Status, done: &Replies) -> Status {
-    if !done.values().any(|item| item.created || item.rotated || item.labelled) {
-        return error;
-    }
-    Status::aborted(format!(
-        "the command was only partly applied; run it again to apply the rest, which failed: {}",
-        error.message()
-    ))
+        Ok(WritePlan { independent, last: None, findings: versions.finish()?.findings })
+    };
+    let options = WriteOptions { dry_run: request.dry_run, ..WriteOptions::default() };
+    let written = write(manager, by, options, &mut plan).await?;
+    Ok(applied_items(replies, written.secrets, written.report))
 }
 
 /// The reply for one template, and the command to propose unless the template is up to date.
@@ -143,6 +77,7 @@ fn plan_template(
     request: &v1::ApplySecretsRequest,
     name: &str,
     text: SecretBytes,
+    versions: &mut NewVersions<'_>,
 ) -> Reply<(AppliedItem, Option<Command>)> {
     let template = ParsedTemplate::parse(text.as_slice())
         .map_err(|error| invalid(format!("template {name}, {error}")))?;
@@ -166,7 +101,7 @@ fn plan_template(
         // "Unchanged" tells the caller that it has guessed the stored text, so audit the match.
         manager.audit.record_same_values(
             by.actor(),
-            act::ApplySecrets::NAME,
+            by.action(),
             &[SecretVersionRef::plain(secret.id, &secret.name, secret.current)],
         );
         let revision = Some(revision_out(Revision { incarnation, index: secret.index }));
@@ -188,12 +123,8 @@ fn plan_template(
         None => name.parse().map_err(invalid)?,
     };
     let (new, warnings) = new_template(manager, by, name, existing.as_ref(), inputs, &text, None)?;
-    reply.secret = Some(v1::SecretChanged {
-        warnings,
-        ..changed(new.result.id, &new.name, new.result.version)
-    });
-    reply.created = existing.is_none();
-    reply.rotated = existing.is_some();
+    versions.warn(new.result.id, warnings);
+    reply.secret = Some(changed(new.result.id, &new.name, new.result.version));
     Ok((reply, Some(Command::WriteTemplate(Box::new(NewTemplate { labels, ..new })))))
 }
 
@@ -240,9 +171,9 @@ fn changed(id: SecretId, name: &SecretName, version: Version) -> v1::SecretChang
 }
 
 /// Renders and seals a template. Also returns the warnings about it.
-pub(super) fn new_template<A: OperatorAction>(
+pub(super) fn new_template(
     manager: &Manager,
-    by: &Authorized<A>,
+    by: &AuthorizedOperator,
     name: SecretName,
     existing: Option<&Secret>,
     inputs: Vec<TemplateInput>,
@@ -281,6 +212,7 @@ pub(super) fn new_template<A: OperatorAction>(
     let text = key.seal(
         ValueKey { version: Version::TEMPLATE, ..value_key },
         copy_to_locked_memory(text.as_slice())?,
+        None,
     )?;
     let inputs = pending.inputs.iter().map(|input| input.key).collect();
     let expected = existing.map_or(NEW_SECRET_INDEX, |secret| secret.index);

@@ -6,7 +6,7 @@ use std::fmt::Display;
 use std::sync::Arc;
 
 use keyhole_domain::{
-    ClusterId, SecretId, ValueKey, ValueLenError, Version, check_value_len, min_level,
+    ClusterId, SecretId, Timestamp, ValueKey, ValueLenError, Version, check_value_len, min_level,
 };
 use keyhole_proto::v1;
 use keyhole_secmem::{Key32, SecretBytes};
@@ -14,8 +14,7 @@ use keyhole_state::{Rejection, SealedValue, State};
 use keyhole_wire::seal::SealInfo;
 use tonic::Status;
 
-use super::OperatorAction;
-use crate::authz::Authorized;
+use crate::authz::AuthorizedOperator;
 use crate::manager::Manager;
 use crate::seal::{InputOpener, InputPurpose, input_aad, input_info, open_value, seal_value};
 use crate::status::{internal, invalid, rejected};
@@ -30,15 +29,20 @@ pub(super) struct SealingKey {
 }
 
 impl SealingKey {
-    pub(super) fn current<A: OperatorAction>(manager: &Manager, by: &Authorized<A>) -> Reply<Self> {
+    pub(super) fn current(manager: &Manager, by: &AuthorizedOperator) -> Reply<Self> {
         manager.view_cluster(by, |_, cluster| {
             let (epoch, key) = manager.value_key(cluster)?;
             Ok(Self { cluster: cluster.id, epoch, key })
         })
     }
 
-    pub(super) fn seal(&self, value_key: ValueKey, value: SecretBytes) -> Reply<SealedValue> {
-        seal_value(&self.key, self.epoch, &self.cluster, value_key, value)
+    pub(super) fn seal(
+        &self,
+        value_key: ValueKey,
+        value: SecretBytes,
+        expires_at: Option<Timestamp>,
+    ) -> Reply<SealedValue> {
+        seal_value(&self.key, self.epoch, &self.cluster, value_key, value, expires_at)
             .map_err(|error| internal("cannot encrypt the value", error))
     }
 }
@@ -70,8 +74,9 @@ pub(super) fn open_sent(
 }
 
 /// Whether a request may contain an empty value.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
 pub(super) enum EmptyValue {
+    #[default]
     Refused,
     /// The caller allows it, but older managers would refuse it.
     NeedsLevel,
@@ -79,11 +84,7 @@ pub(super) enum EmptyValue {
 }
 
 impl EmptyValue {
-    pub(super) fn policy<A: OperatorAction>(
-        manager: &Manager,
-        by: &Authorized<A>,
-        allow_empty: bool,
-    ) -> Self {
+    pub(super) fn policy(manager: &Manager, by: &AuthorizedOperator, allow_empty: bool) -> Self {
         if !allow_empty {
             Self::Refused
         } else if manager.view(by, State::level) < min_level::EMPTY_VALUES {
@@ -95,14 +96,14 @@ impl EmptyValue {
 }
 
 /// The HPKE info that binds sent values to this manager and to the caller's connection.
-pub(super) fn seal_info<A: OperatorAction>(manager: &Manager, by: &Authorized<A>) -> SealInfo {
+pub(super) fn seal_info(manager: &Manager, by: &AuthorizedOperator) -> SealInfo {
     input_info(&manager.own.cluster, manager.own.manager.as_str(), by.subject().exporter())
 }
 
 /// A stored value. `None` if the version is gone.
-pub(super) fn stored_value<A: OperatorAction>(
+pub(super) fn stored_value(
     manager: &Manager,
-    by: &Authorized<A>,
+    by: &AuthorizedOperator,
     secret: SecretId,
     version: Version,
 ) -> Reply<Option<SecretBytes>> {
@@ -112,9 +113,9 @@ pub(super) fn stored_value<A: OperatorAction>(
 }
 
 /// Opens a value that is sealed for the Raft log.
-pub(super) fn open_stored<A: OperatorAction>(
+pub(super) fn open_stored(
     manager: &Manager,
-    by: &Authorized<A>,
+    by: &AuthorizedOperator,
     value_key: ValueKey,
     sealed: &SealedValue,
 ) -> Reply<SecretBytes> {
@@ -127,9 +128,9 @@ pub(super) fn open_stored<A: OperatorAction>(
 }
 
 /// Whether a stored version equals `value`. A pruned version equals nothing.
-pub(super) fn is_stored_as<A: OperatorAction>(
+pub(super) fn is_stored_as(
     manager: &Manager,
-    by: &Authorized<A>,
+    by: &AuthorizedOperator,
     key: ValueKey,
     value: &SecretBytes,
 ) -> Reply<bool> {

@@ -8,12 +8,12 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use keyhole_domain::{
-    ImportedVersions, Labels, Revision, SecretId, SecretName, Timestamp, Version,
+    ImportedVersions, Labels, Revision, SecretId, SecretName, Timestamp, Version, min_level,
 };
 
 use super::PlanError;
 use super::labels::edit_labels;
-use crate::{LookupIntent, Rejection, ScopedState, Secret};
+use crate::{Command, LookupIntent, Rejection, ScopedState, State};
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum ApplyAction {
@@ -58,7 +58,6 @@ pub fn find_existing<'a>(
     names: impl IntoIterator<Item = &'a str>,
     labels: &BTreeMap<String, String>,
     origin: Option<&str>,
-    current_expiry: impl Fn(&Secret) -> Option<Timestamp>,
 ) -> Result<Vec<Option<ExistingSecret>>, PlanError> {
     let incarnation = scoped.state.revision().incarnation;
     let mut ids = BTreeSet::new();
@@ -79,7 +78,7 @@ pub fn find_existing<'a>(
             revision: Revision { incarnation, index: secret.index },
             new_labels: (labels != secret.labels).then_some(labels),
             current: secret.current,
-            expires_at: current_expiry(secret),
+            expires_at: secret.expiry(secret.current),
             next: secret.last.next(),
             history: origin.map(|origin| OriginHistory {
                 imported: ImportedVersions::from_labels(&secret.labels)
@@ -135,6 +134,24 @@ impl ExistingSecret {
         }
     }
 
+    /// The commands that add the missing labels, and that give the current version a new date.
+    pub fn update_commands(&self, state: &State, expires_at: Option<Timestamp>) -> Vec<Command> {
+        let Self { id, current: version, .. } = *self;
+        let mut labels = self.new_labels.clone();
+        let mut set_expiry = None;
+        if let Some(at) = expires_at {
+            if state.level() >= min_level::EXPIRY_FIELDS {
+                set_expiry = Some(Command::SetExpiry { id, version, at });
+            } else if let Some(secret) = state.secrets().get(&id) {
+                let others = labels.as_ref().unwrap_or(&secret.labels);
+                labels = Some(secret.labels_with_expiry(others, version, at));
+            }
+        }
+        let expected = self.revision.index;
+        let set_labels = labels.map(|labels| Command::SetSecretLabels { id, expected, labels });
+        set_labels.into_iter().chain(set_expiry).collect()
+    }
+
     /// The warning for [`ApplyAction::KeepUnknown`].
     pub fn unknown_file_warning(&self) -> String {
         format!(
@@ -158,7 +175,6 @@ pub fn labels_with_import(
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::Command;
     use crate::plan::testing::{TestCluster, version};
 
     /// A secret with versions 1 to 3, whose version `imported` came from the origin `host`.
@@ -168,7 +184,7 @@ mod tests {
         cluster.rotate(id);
         let labels = labels_with_import(&Labels::default(), "host", version(imported)).unwrap();
         cluster.apply(Command::SetSecretLabels { id, expected: cluster.state.index(), labels });
-        let found = find_existing(cluster.unscoped(), ["db"], &BTreeMap::new(), origin, |_| None);
+        let found = find_existing(cluster.unscoped(), ["db"], &BTreeMap::new(), origin);
         found.unwrap().remove(0).unwrap()
     }
 
@@ -204,9 +220,7 @@ mod tests {
     #[test]
     fn a_whole_id_is_a_duplicate_of_the_name_but_a_prefix_is_a_new_secret() {
         let (cluster, [id]) = TestCluster::with_secrets(["db"]);
-        let find = |other| {
-            find_existing(cluster.unscoped(), ["db", other], &BTreeMap::new(), None, |_| None)
-        };
+        let find = |other| find_existing(cluster.unscoped(), ["db", other], &BTreeMap::new(), None);
         assert!(matches!(
             find(id.as_str()),
             Err(PlanError::Rejected(Rejection::DuplicateSecret { .. }))

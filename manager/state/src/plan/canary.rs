@@ -167,14 +167,19 @@ pub fn abandoned_warning(scoped: ScopedState<'_>, canary: ValueKey) -> Option<St
     if is_running || has_failed || secret.current == version {
         return None;
     }
-    Some(match scoped.secret(id) {
+    Some(cancellation_text(scoped, canary))
+}
+
+pub(super) fn cancellation_text(scoped: ScopedState<'_>, canary: ValueKey) -> String {
+    let version = canary.version;
+    match scoped.secret(canary.secret) {
         Some(secret) => format!(
             "this cancels the canary of {}; version {version} has neither passed nor failed, and \
              is not current",
             secret.name
         ),
         None => "this cancels the canary of a secret outside your scope".to_owned(),
-    })
+    }
 }
 
 #[cfg(test)]

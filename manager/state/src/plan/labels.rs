@@ -5,10 +5,7 @@ use std::collections::BTreeMap;
 use keyhole_domain::Labels;
 
 use super::PlanError;
-
-/// The hidden label with the expiry dates of a secret's versions. Its value is a list such as
-/// `7=2027-01-02T12:00:00Z 8=2027-04-01T12:00:00Z`.
-pub const EXPIRY_LABEL: &str = "keyhole.expires";
+use crate::EXPIRY_LABEL;
 
 /// Returns the labels after the removals and additions. Removing a label that does not exist is an
 /// error, because the key is probably misspelt.

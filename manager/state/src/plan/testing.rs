@@ -14,7 +14,7 @@ pub(super) struct TestCluster {
 }
 
 pub(super) fn sealed() -> SealedValue {
-    SealedValue { epoch: 1, salt: [0; 32], ciphertext: vec![0; 17] }
+    SealedValue { epoch: 1, salt: [0; 32], ciphertext: vec![0; 17], expires_at: None }
 }
 
 pub(super) fn version(number: u64) -> Version {

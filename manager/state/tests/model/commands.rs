@@ -24,7 +24,7 @@ fn task(n: u8) -> TaskId {
 }
 
 fn value(len: usize) -> SealedValue {
-    SealedValue { epoch: 1, salt: [0; 32], ciphertext: vec![0; len + 16] }
+    SealedValue { epoch: 1, salt: [0; 32], ciphertext: vec![0; len + 16], expires_at: None }
 }
 
 fn seal() -> KeySeal {
@@ -81,7 +81,8 @@ fn source_step() -> impl Strategy<Value = SourceStep> {
             credential: format!("role{role}"),
             version: version(number),
             value: value(1),
-            results: Vec::new()
+            results: Vec::new(),
+            mismatches: Vec::new(),
         }),
         (1..6u64, any::<bool>())
             .prop_map(move |(n, now)| SourceStep::Ending { version: version(n), now }),

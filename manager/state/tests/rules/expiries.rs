@@ -1,6 +1,6 @@
-//! The index through which the list of problems finds the secrets with an expiry date.
+//! Expiry dates, and the index through which the list of problems finds them.
 
-use keyhole_state::plan::labels::EXPIRY_LABEL;
+use keyhole_state::{EXPIRY_LABEL, ResealItem};
 
 use super::*;
 
@@ -35,4 +35,38 @@ fn a_secret_is_listed_while_it_has_an_expiry_date_also_after_a_restart() {
     set_label(&mut cluster, 1, "other");
     cluster.run(Command::RemoveSecret { id: cluster.secret(3).id }).unwrap();
     assert!(listed(&cluster.state, None).is_empty());
+}
+
+#[test]
+fn a_date_needs_level_4_and_stays_with_its_version() {
+    let mut cluster = Cluster::new();
+    cluster.create(1, "site").unwrap();
+    let id = cluster.secret(1).id;
+    let version = Version::FIRST.next();
+    let dated = SealedValue { expires_at: Some(Timestamp(5)), ..value(1) };
+    let items = vec![RotateItem { id, version, value: dated }];
+    let rotate = Command::RotateSecrets { items, results: Vec::new(), mismatches: Vec::new() };
+    let redate = Command::SetExpiry { id, version, at: Timestamp(6) };
+    cluster.run(Command::RaiseLevel { level: 3, members: [1].into() }).unwrap();
+    for command in [&rotate, &redate] {
+        let refusal = cluster.run(command.clone()).unwrap_err();
+        assert!(matches!(refusal, Rejection::NeedsLevel { level: 4, .. }), "{refusal}");
+    }
+
+    cluster.run(Command::RaiseLevel { level: 4, members: [1].into() }).unwrap();
+    let dates = |cluster: &Cluster| Vec::from_iter(cluster.secret(1).expiries());
+    cluster.run(rotate).unwrap();
+    assert_eq!(dates(&cluster), [(version, Timestamp(5))]);
+    assert_eq!(listed(&cluster.state, None), ["site"]);
+    cluster.run(redate).unwrap();
+    cluster.rotate(1, 3).unwrap();
+    assert_eq!(dates(&cluster), [(version, Timestamp(6))]);
+
+    cluster.run(managers::new_key(2, &[1])).unwrap();
+    let value = SealedValue { epoch: 2, expires_at: Some(Timestamp(5)), ..value(1) };
+    cluster
+        .run(Command::Reseal { items: vec![ResealItem { id, version, from: 1, value }] })
+        .unwrap();
+    assert_eq!(cluster.secret(1).versions.get(version).unwrap().value.epoch, 2);
+    assert_eq!(dates(&cluster), [(version, Timestamp(6))]);
 }

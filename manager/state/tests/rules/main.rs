@@ -28,7 +28,7 @@ fn id(n: u8) -> [u8; 16] {
 }
 
 fn value(len: usize) -> SealedValue {
-    SealedValue { epoch: 1, salt: [0; 32], ciphertext: vec![0; len + 16] }
+    SealedValue { epoch: 1, salt: [0; 32], ciphertext: vec![0; len + 16], expires_at: None }
 }
 
 fn grant(secret: u8, target: &str, pinned: Option<u64>) -> GrantRequest {

@@ -557,7 +557,7 @@ fn a_manager_may_forward_only_commands_allowed_to_the_caller() {
     }
 }
 
-fn new_key(epoch: u32, voters: &[u64]) -> Command {
+pub(super) fn new_key(epoch: u32, voters: &[u64]) -> Command {
     let token = TokenRecord { hash: [epoch as u8; 32], salt: [0; 32], epoch };
     Command::RotateKeyring(Box::new(NewKey {
         epoch,

@@ -40,6 +40,7 @@ impl Cluster {
             version: version(to),
             value: value(1),
             results: Vec::new(),
+            mismatches: Vec::new(),
         })
     }
 

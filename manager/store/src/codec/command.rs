@@ -28,6 +28,7 @@ oneof!(Command as envelope::Command,
     fields {
         CreateSecret { id, name, labels, value }
         SetSecretLabels { id, expected, labels }
+        SetExpiry { id, version, at }
         RotateSecrets { items, results, mismatches }
         RollbackSecret { id, to, results }
         RollbackSecrets { targets, results, mismatches }
@@ -177,7 +178,7 @@ oneof!(Command as envelope::Command,
 oneof!(SourceStep as step::Step,
     fields {
         Begin { name }
-        Deliver { run, credential, version, value, results }
+        Deliver { run, credential, version, value, results, mismatches }
         Ending { version, now }
         Ended { version, evidence, warnings }
     }

@@ -27,7 +27,7 @@ record!(Mismatch as v1::MismatchRecord, "mismatch." {
 });
 record!(Pod as v1::PodRecord, "pod." { namespace, name, uid, account });
 record!(SealedKey as v1::SealedKey, "key." { seals });
-record!(SealedValue as v1::SealedValue, "value." { epoch, salt, ciphertext });
+record!(SealedValue as v1::SealedValue, "value." { epoch, salt, ciphertext, expires_at });
 record!(ServiceRequest as v1::ServiceSpecRecord, "spec." { labels, grants, constraints, pods, update });
 record!(ServiceSpec as v1::ServiceSpecRecord, "spec." { labels, grants, constraints, pods, update });
 record!(TokenRecord as v1::TokenRecord, "token." { hash, salt, epoch });

@@ -5,12 +5,11 @@ use std::process::Command;
 use std::time::Duration;
 
 use keyhole_client::connection;
+use keyhole_commands::WaitTimeout;
 use keyhole_proto::v1;
 use keyhole_proto::v1::operator_client::OperatorClient;
 use keyhole_terminal::console::Console;
 use keyhole_terminal::failure::Failure;
-
-use crate::options::wait::WaitTimeout;
 
 /// The unit of this machine's manager.
 pub(super) const MANAGER: &str = "keyhole-manager";

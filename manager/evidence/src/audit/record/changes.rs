@@ -2,7 +2,7 @@
 
 use std::collections::BTreeSet;
 use std::fmt::Display;
-use std::time::Duration;
+use std::time::{Duration, UNIX_EPOCH};
 
 use keyhole_domain::{Labels, NodeId, ReadPattern, SecretId, ServiceId, TaskId, UpdateConfig};
 use keyhole_state::{
@@ -97,6 +97,10 @@ impl ChangeList {
                 if let Some(secret) = state.secrets().get(id) {
                     self.add_label_keys(None, &secret.labels, labels);
                 }
+            }
+            Command::SetExpiry { at, .. } => {
+                let at = UNIX_EPOCH + Duration::from_nanos(at.0);
+                self.add_setting("expires", humantime::format_rfc3339_seconds(at).to_string());
             }
             Command::ChangeNode { id, change } => self.add_node(state, *id, change),
             Command::ChangeCluster(change) => self.add_cluster(change),

@@ -82,6 +82,7 @@ impl<'a> Footprint<'a> {
             Command::Init(_)
             | Command::CreateSecret { .. }
             | Command::SetSecretLabels { .. }
+            | Command::SetExpiry { .. }
             | Command::RemoveSecret { .. }
             | Command::ForgetOrigin { .. }
             | Command::AskRotation { .. }

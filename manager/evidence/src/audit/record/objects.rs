@@ -16,7 +16,9 @@ pub(super) fn action(command: &Command) -> Option<&'static str> {
     Some(match command {
         Command::Init(_) => "cluster.init",
         Command::CreateSecret { .. } => "secret.create",
-        Command::SetSecretLabels { .. } | Command::ForgetOrigin { .. } => "secret.update",
+        Command::SetSecretLabels { .. }
+        | Command::SetExpiry { .. }
+        | Command::ForgetOrigin { .. } => "secret.update",
         Command::BeginTrial { .. } => "secret.trial",
         Command::EndTrial { has_passed: true, .. } => "secret.trial-passed",
         Command::EndTrial { has_passed: false, .. } => "secret.trial-failed",
@@ -89,6 +91,7 @@ pub(super) fn named_secrets(state: &State, command: &Command) -> Vec<SecretId> {
     let mut named = Footprint::new(state, command).secrets;
     match command {
         Command::SetSecretLabels { id, .. }
+        | Command::SetExpiry { id, .. }
         | Command::RemoveSecret { id }
         | Command::ForgetOrigin { id }
         | Command::RotateAtSource { id, .. } => named.push(*id),
@@ -113,6 +116,7 @@ pub(super) fn objects(state: &State, command: &Command) -> Vec<Object> {
         Command::Init(init) => vec![Object::Setting(init.id.to_string())],
         Command::CreateSecret { id, name, .. } => vec![Object::Secret(SecretRef::named(*id, name))],
         Command::SetSecretLabels { id, .. }
+        | Command::SetExpiry { id, .. }
         | Command::ForgetOrigin { id }
         | Command::RemoveSecret { id } => vec![secret(id)],
         Command::SyncItems { items, results, .. } => synced(state, items, results),

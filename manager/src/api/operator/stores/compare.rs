@@ -5,30 +5,23 @@ use keyhole_proto::v1;
 use keyhole_proto::v1::follow_store_request::Write;
 use keyhole_secmem::SecretBytes;
 use keyhole_state::plan::store_sync::known_fields;
-use keyhole_state::{ItemSync, NewField, RotateItem, StoreItem};
+use keyhole_state::{ItemSync, NewField, StoreItem};
 
 use super::{By, Reply, authorize_section};
-use crate::api::operator::expiries::ExpiringVersion;
-use crate::api::operator::replies::ValueWarnings;
 use crate::api::operator::to_status;
-use crate::api::operator::values::{EmptyValue, SealingKey, is_stored_as, open_sent, seal_info};
-use crate::labels::expiry;
+use crate::api::operator::values::{EmptyValue, is_stored_as, open_sent, seal_info};
+use crate::api::operator::write::NewVersions;
 use crate::manager::{Manager, entropy};
 use crate::seal::{InputOpener, InputPurpose};
 use crate::status::invalid;
 
-/// What has to be written for an item.
-pub(super) struct ComparedItem {
-    pub(super) sync: ItemSync,
-    pub(super) expiring: Vec<ExpiringVersion>,
-}
-
+/// Returns what has to be written for an item, and adds its new values to `versions`.
 pub(super) fn compare(
     manager: &Manager,
     by: &By,
     request: &Write,
-    warnings: &mut ValueWarnings,
-) -> Reply<ComparedItem> {
+    versions: &mut NewVersions<'_>,
+) -> Reply<ItemSync> {
     let v1::StoreItem { section, store, address, name, stamp } =
         request.item.clone().unwrap_or_default();
     let item = StoreItem { section: authorize_section(by, &section)?, store, address, name, stamp };
@@ -53,8 +46,6 @@ pub(super) fn compare(
         changed: Vec::new(),
         same: Vec::new(),
     };
-    let key = SealingKey::current(manager, by)?;
-    let mut expiring = Vec::new();
     for ((field, existing), value) in request.fields.iter().zip(existing).zip(values) {
         let (id, version) = match existing {
             None => (SecretId::from_entropy(entropy()?), Version::FIRST),
@@ -69,16 +60,15 @@ pub(super) fn compare(
                 (existing.id, existing.next)
             }
         };
-        let expires = warnings.check_expiry(id, &field.secret, &value, expiry::UNSET);
-        expiring.extend(expires.map(|at| ExpiringVersion { id, version, at }));
-        let value = key.seal(ValueKey { secret: id, version }, value)?;
+        let item = versions.add(&field.secret, ValueKey { secret: id, version }, value)?;
         if existing.is_some() {
-            sync.changed.push(RotateItem { id, version, value });
+            sync.changed.push(item);
         } else {
-            sync.new.push(NewField { id, name: field.secret.parse().map_err(invalid)?, value });
+            let name = field.secret.parse().map_err(invalid)?;
+            sync.new.push(NewField { id, name, value: item.value });
         }
     }
-    Ok(ComparedItem { sync, expiring })
+    Ok(sync)
 }
 
 fn open_values(manager: &Manager, by: &By, request: &Write) -> Reply<Vec<SecretBytes>> {

@@ -5,24 +5,22 @@
 
 use std::collections::BTreeSet;
 
-use keyhole_domain::{SecretId, ValueKey};
+use keyhole_domain::SecretId;
 use keyhole_evidence::audit::SecretVersionRef;
 use keyhole_proto::v1;
 use keyhole_proto::v1::follow_store_reply::Refusal;
 use keyhole_proto::v1::follow_store_request::Write;
-use keyhole_state::plan::results::RenderBudget;
-use keyhole_state::{Command, Mismatch, RenderedResult, RotateItem, State, SyncedSecrets};
+use keyhole_state::plan::key_pairs::MismatchPolicy;
+use keyhole_state::{Command, ItemSync, State, SyncedSecrets};
 use tonic::Code;
 
-use super::compare::{ComparedItem, compare};
+use super::compare::compare;
 use super::{By, Reply};
-use crate::api::operator::expiries::record_expiries;
-use crate::api::operator::key_pairs::KeyPairs;
-use crate::api::operator::replies::{ValueWarnings, secrets_changed};
-use crate::api::operator::results::{self, RenderError, ResultReport};
-use crate::api::operator::values::{EmptyValue, open_stored};
-use crate::authz::{Action, Authorized, act};
-use crate::manager::{CommandRefusal, MAX_PROPOSE_ATTEMPTS, Manager};
+use crate::api::operator::results::{RenderError, run_blocking};
+use crate::api::operator::write::{
+    CheckedVersions, NewVersions, WriteOptions, WritePlan, Writer, Written, write,
+};
+use crate::manager::Manager;
 use crate::status::{internal, rejected};
 
 pub(super) async fn write_items(
@@ -30,70 +28,50 @@ pub(super) async fn write_items(
     by: &By,
     writes: &[Write],
 ) -> Reply<v1::FollowStoreReply> {
-    let mut attempt = 1;
-    loop {
-        let _guard = results::retry_lock(manager, attempt).await;
-        let mut plan = results::run_blocking(|| SyncPlan::new(manager, by, writes))?;
-        if plan.items.is_empty() {
-            return Ok(plan.reply(Vec::new()));
+    let dry_run = writes.iter().any(|write| write.dry_run);
+    let options = WriteOptions {
+        // The other half may reach the store a moment later.
+        mismatch: MismatchPolicy::Hold,
+        writer: Writer::Rotator,
+        dry_run,
+        ..WriteOptions::default()
+    };
+    let mut reply = v1::FollowStoreReply::default();
+    let mut plan = |versions: &mut NewVersions<'_>, _: &Written| {
+        let mut sync = SyncPlan { manager, by, dry_run, items: Vec::new(), refused: Vec::new() };
+        let CheckedVersions { results, mismatches, findings } = run_blocking(|| {
+            sync.compare_all(writes, versions)?;
+            sync.finish(versions)
+        })?;
+        let SyncPlan { items, refused, .. } = sync;
+        reply.refused = refused;
+        if dry_run {
+            reply.known = manager.view(by, |state| lost_fields(state, &items));
         }
-
-        let dry_run = if plan.is_dry_run {
-            Some((plan.planned_versions(), manager.view(by, |state| plan.lost_fields(state))))
-        } else {
-            None
-        };
-        let (items, expiring): (_, Vec<_>) =
-            plan.items.drain(..).map(|item| (item.sync, item.expiring)).unzip();
-        let command = Command::SyncItems {
-            items,
-            results: std::mem::take(&mut plan.results),
-            mismatches: std::mem::take(&mut plan.mismatches),
-        };
-        if let Some((versions, known)) = dry_run {
-            manager.check_batch(by, vec![command])?;
-            return Ok(v1::FollowStoreReply { known, ..plan.reply(versions) });
-        }
-
-        match manager.propose(by, command).await {
-            Ok(applied) => {
-                // The role `rotator` may not change labels.
-                let by_manager = Authorized::for_own_work(manager.own.member);
-                record_expiries(manager, &by_manager, expiring.into_iter().flatten().collect())
-                    .await;
-                return Ok(plan.reply(secrets_changed(manager, by, &applied)?));
-            }
-            Err(CommandRefusal::Rejected(rejection))
-                if results::lost_race(&rejection) && attempt < MAX_PROPOSE_ATTEMPTS =>
-            {
-                attempt += 1
-            }
-            Err(refusal) => return Err(refusal.into()),
-        }
-    }
+        let command =
+            (!items.is_empty()).then_some(Command::SyncItems { items, results, mismatches });
+        Ok(WritePlan::single(command, findings))
+    };
+    let changed = write(manager, by, options, &mut plan).await?.secrets;
+    Ok(v1::FollowStoreReply { changed, ..reply })
 }
 
 /// The items that can be written, and why the others cannot.
-#[derive(Default)]
-struct SyncPlan {
-    is_dry_run: bool,
-    items: Vec<ComparedItem>,
+struct SyncPlan<'a> {
+    manager: &'a Manager,
+    by: &'a By,
+    dry_run: bool,
+    items: Vec<ItemSync>,
     refused: Vec<Refusal>,
-    results: Vec<RenderedResult>,
-    mismatches: Vec<Mismatch>,
-    warnings: ValueWarnings,
-    report: ResultReport,
 }
 
-impl SyncPlan {
-    fn new(manager: &Manager, by: &By, writes: &[Write]) -> Reply<Self> {
-        let mut plan =
-            Self { is_dry_run: writes.iter().any(|write| write.dry_run), ..Self::default() };
+impl SyncPlan<'_> {
+    fn compare_all(&mut self, writes: &[Write], versions: &mut NewVersions<'_>) -> Reply<()> {
         let mut synced = SyncedSecrets::default();
         for write in writes {
-            match plan.check_item(manager, by, write, &mut synced) {
-                Ok(item) => plan.items.push(item),
-                Err(status) if is_about_item(status.code()) => plan.refused.push(Refusal {
+            match self.check_item(write, versions, &mut synced) {
+                Ok(item) => self.items.push(item),
+                Err(status) if is_about_item(status.code()) => self.refused.push(Refusal {
                     item: write.item.clone().unwrap_or_default().name,
                     why: status.message().to_owned(),
                     template: None,
@@ -101,129 +79,73 @@ impl SyncPlan {
                 Err(status) => return Err(status),
             }
         }
-        if plan.is_dry_run {
-            audit_equal_values(manager, by, &plan.items);
+        if self.dry_run {
+            audit_equal_values(self.manager, self.by, &self.items);
         }
-        plan.render(manager, by)?;
-        plan.check_key_pairs(manager, by)?;
-        Ok(plan)
+        Ok(())
     }
 
     fn check_item(
-        &mut self,
-        manager: &Manager,
-        by: &By,
+        &self,
         write: &Write,
+        versions: &mut NewVersions<'_>,
         synced: &mut SyncedSecrets,
-    ) -> Reply<ComparedItem> {
-        let item = compare(manager, by, write, &mut self.warnings)?;
-        if let Err(rejection) = manager.view(by, |state| state.check_item(&item.sync, synced)) {
+    ) -> Reply<ItemSync> {
+        let Self { manager, by, .. } = *self;
+        // Kept apart until the item is accepted, because a refused one may name another item's secret.
+        let mut own = versions.branch()?;
+        let item = compare(manager, by, write, &mut own)?;
+        if let Err(rejection) = manager.view(by, |state| state.check_item(&item, synced)) {
             audit_equal_values(manager, by, &[item]);
             return Err(rejected(&rejection));
         }
+        versions.merge(own);
         Ok(item)
     }
 
-    fn changed(&self) -> impl Iterator<Item = &RotateItem> {
-        self.items.iter().flat_map(|item| &item.sync.changed)
-    }
-
-    /// Renders the results, and leaves out each item that a template does not accept.
-    fn render(&mut self, manager: &Manager, by: &By) -> Reply<()> {
-        let mut budget = RenderBudget::default();
-        (self.results, self.report) = loop {
-            match results::render_within_budget(
-                manager,
-                by,
-                self.changed(),
-                EmptyValue::Refused,
-                &mut budget,
-            ) {
-                Err(RenderError::Blocked { template, input, reason }) => {
-                    let blocked = self.remove_item_with(input)?;
-                    let item = blocked.sync.item.name.clone();
-                    if !self.is_dry_run {
-                        audit_equal_values(manager, by, &[blocked]);
-                    }
-                    self.refused.push(Refusal {
-                        item,
-                        why: reason,
-                        template: Some(template.to_string()),
-                    });
-                }
-                rendered => break rendered?,
+    /// Leaves out each item that a template does not accept.
+    fn finish(&mut self, versions: &mut NewVersions<'_>) -> Reply<CheckedVersions> {
+        loop {
+            let (template, input, why) = match versions.finish() {
+                Err(RenderError::Blocked { template, input, reason }) => (template, input, reason),
+                checked => return Ok(checked?),
+            };
+            let blocked = self.remove_item_with(input)?;
+            blocked.new_versions().for_each(|(id, _)| versions.remove(id));
+            let item = blocked.item.name.clone();
+            if !self.dry_run {
+                audit_equal_values(self.manager, self.by, &[blocked]);
             }
-        };
-        Ok(())
+            self.refused.push(Refusal { item, why, template: Some(template.to_string()) });
+        }
     }
 
-    fn remove_item_with(&mut self, secret: SecretId) -> Reply<ComparedItem> {
+    fn remove_item_with(&mut self, secret: SecretId) -> Reply<ItemSync> {
         let position = self
             .items
             .iter()
-            .position(|item| item.sync.changed.iter().any(|next| next.id == secret))
+            .position(|item| item.changed.iter().any(|next| next.id == secret))
             .ok_or_else(|| internal("no item changes the input", secret))?;
         Ok(self.items.remove(position))
     }
+}
 
-    fn check_key_pairs(&mut self, manager: &Manager, by: &By) -> Reply<()> {
-        let mut pairs = KeyPairs::new(manager, by);
-        for &RotateItem { id, version, ref value } in self.changed() {
-            pairs.add_value(
-                id,
-                &open_stored(manager, by, ValueKey { secret: id, version }, value)?,
-            )?;
-        }
-        // A mismatch is no refusal, because the other half may reach the store a moment later.
-        let force = true;
-        let broken = pairs.check(self.changed(), force)?;
-        self.warnings.extend(broken.warnings);
-        self.mismatches = broken
-            .mismatches
-            .into_iter()
-            .map(|pair| Mismatch { is_forced: false, ..pair })
-            .collect();
-        Ok(())
+/// For each item, the secrets that would have no field any more.
+fn lost_fields(state: &State, items: &[ItemSync]) -> Vec<v1::KnownItem> {
+    let mut known = Vec::new();
+    for sync in items {
+        let kept: BTreeSet<_> = sync.existing().collect();
+        let lost = state.fields_of(&sync.item).filter(|(secret, _)| !kept.contains(&secret.id));
+        let gone = lost.map(|(secret, _)| secret.name.to_string()).collect();
+        known.push(v1::KnownItem { name: sync.item.name.clone(), gone, ..Default::default() });
     }
-
-    fn planned_versions(&self) -> Vec<v1::SecretChanged> {
-        let versions = self.items.iter().flat_map(|item| item.sync.new_versions());
-        versions
-            .map(|(id, version)| v1::SecretChanged {
-                id: id.to_string(),
-                version: version.get(),
-                ..Default::default()
-            })
-            .collect()
-    }
-
-    /// For each item, the secrets that would have no field any more.
-    fn lost_fields(&self, state: &State) -> Vec<v1::KnownItem> {
-        let mut items = Vec::new();
-        for ComparedItem { sync, .. } in &self.items {
-            let kept: BTreeSet<_> = sync.existing().collect();
-            let lost = state.fields_of(&sync.item).filter(|(secret, _)| !kept.contains(&secret.id));
-            let gone = lost.map(|(secret, _)| secret.name.to_string()).collect();
-            items.push(v1::KnownItem { name: sync.item.name.clone(), gone, ..Default::default() });
-        }
-        items
-    }
-
-    fn reply(mut self, changed: Vec<v1::SecretChanged>) -> v1::FollowStoreReply {
-        let changed =
-            changed.into_iter().map(|secret| self.warnings.add_to(self.report.add_to(secret)));
-        v1::FollowStoreReply {
-            changed: changed.collect(),
-            refused: self.refused,
-            known: Vec::new(),
-        }
-    }
+    known
 }
 
 /// Audits the equal values of items that reach no command. A command's audit event lists its own.
-fn audit_equal_values(manager: &Manager, by: &By, items: &[ComparedItem]) {
+fn audit_equal_values(manager: &Manager, by: &By, items: &[ItemSync]) {
     let equal: Vec<SecretVersionRef> = manager.view(by, |state| {
-        let keys = items.iter().flat_map(|item| &item.sync.same);
+        let keys = items.iter().flat_map(|item| &item.same);
         keys.filter_map(|key| {
             Some(SecretVersionRef::plain(
                 key.secret,
@@ -234,7 +156,7 @@ fn audit_equal_values(manager: &Manager, by: &By, items: &[ComparedItem]) {
         .collect()
     });
     if !equal.is_empty() {
-        manager.audit.record_same_values(by.actor(), act::FollowStore::NAME, &equal);
+        manager.audit.record_same_values(by.actor(), by.action(), &equal);
     }
 }
 

@@ -19,7 +19,7 @@ fn labels() -> Labels {
 }
 
 fn value(byte: u8) -> SealedValue {
-    SealedValue { epoch: 1, salt: [byte; 32], ciphertext: vec![byte; 40] }
+    SealedValue { epoch: 1, salt: [byte; 32], ciphertext: vec![byte; 40], expires_at: None }
 }
 
 fn key() -> SealedKey {
@@ -367,6 +367,7 @@ fn history() -> Vec<Command> {
     commands.extend(rollout::commands(commands.len() as u64));
     commands.push(Command::RaiseLevel { level: 4, members: [3].into() });
     commands.extend(node_cache());
+    commands.extend(checked_values(commands.len() as u64));
     commands
 }
 
@@ -419,6 +420,7 @@ fn templates(index: u64) -> Vec<Command> {
             version,
             value: value(),
             results: vec![RenderedResult::Changed(item(result, 5))],
+            mismatches: Vec::new(),
         }),
     ]
 }
@@ -507,6 +509,35 @@ fn revocation() -> Vec<Command> {
         },
         Command::RemoveService { id: service },
         Command::ConfirmRevocations { node, revision: Revision { incarnation: 3, index: 1_000 } },
+    ]
+}
+
+/// `index` is that of the command before these.
+fn checked_values(index: u64) -> Vec<Command> {
+    let id = SecretId::from_entropy([63; 16]);
+    let value = || SealedValue { epoch: 2, expires_at: Some(Timestamp(5)), ..value(9) };
+    let name = || "expiring".parse().unwrap();
+    let pair = ValueKey { secret: id, version: Version::FIRST.next() };
+    let mismatch = keyhole_state::Mismatch {
+        certificate: pair,
+        key: pair,
+        matching_certificate: Version::FIRST,
+        matching_key: Version::FIRST,
+        is_forced: false,
+    };
+    let deliver = SourceStep::Deliver {
+        run: Revision { incarnation: 3, index: index + 3 },
+        credential: "b".into(),
+        version: pair.version,
+        value: value(),
+        results: Vec::new(),
+        mismatches: vec![mismatch],
+    };
+    vec![
+        Command::CreateSecret { id, name: name(), labels: Labels::default(), value: value() },
+        Command::SetExpiry { id, version: Version::FIRST, at: Timestamp(6) },
+        Command::RotateAtSource { id, step: SourceStep::Begin { name: name() } },
+        Command::RotateAtSource { id, step: deliver },
     ]
 }
 
@@ -650,6 +681,7 @@ fn rotation_with_warning(id: SecretId, run: Revision) -> Vec<Command> {
             version,
             value: value(7),
             results: Vec::new(),
+            mismatches: Vec::new(),
         }),
         Command::RotateSecrets { items: vec![item], results: Vec::new(), mismatches: Vec::new() },
         source(SourceStep::Ending { version, now: true }),
@@ -673,6 +705,7 @@ fn rotation(id: SecretId, run: Revision) -> Vec<Command> {
             version: version(4),
             value: value(5),
             results: Vec::new(),
+            mismatches: Vec::new(),
         }),
         Command::RotateSecrets { items: vec![item], results: Vec::new(), mismatches: Vec::new() },
         source(SourceStep::Ending { version: version(4), now: true }),

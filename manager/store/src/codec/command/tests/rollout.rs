@@ -110,6 +110,7 @@ pub(super) fn commands(index: u64) -> Vec<Command> {
                 version: Version::FIRST,
                 value: items(login, 1).remove(0).value,
                 results: vec![],
+                mismatches: Vec::new(),
             },
         },
         Command::WriteTemplate(Box::new(NewTemplate {

@@ -1,0 +1,143 @@
+//! `keyhole cluster update`: changes the settings of the cluster.
+
+use std::time::Duration;
+
+use clap::{Args, ValueEnum};
+use keyhole_client::manager::ManagerClient;
+use keyhole_client::options::global::GlobalOptions;
+use keyhole_proto::v1;
+use keyhole_terminal::console::Console;
+use keyhole_terminal::failure::Failure;
+use keyhole_terminal::prompt::confirm;
+use keyhole_terminal::text::size;
+
+use crate::cluster::lock;
+use crate::service::file_loss_warning;
+
+/// Whether nodes may run services that have no constraint.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, ValueEnum)]
+enum Unconstrained {
+    // Any node may run them
+    Allow,
+    // No node may run them
+    Deny,
+}
+
+/// Arguments of `keyhole cluster update`.
+#[derive(Debug, Args)]
+pub struct ClusterUpdateArgs {
+    /// Allow or deny services without constraints on every node
+    #[arg(long, value_enum)]
+    unconstrained: Option<Unconstrained>,
+    /// Limit on the total size of all values: 512MiB, 1GiB
+    #[arg(long, value_name = "BYTES", value_parser = size::parse)]
+    quota: Option<u64>,
+    /// Lifetime of certificates: 24h, 30m
+    #[arg(long, value_name = "TIME", value_parser = humantime::parse_duration)]
+    cert_expiry: Option<Duration>,
+    /// Stop trusting previous root CAs; nodes with an old certificate must rejoin
+    #[arg(long)]
+    forget_former_ca: bool,
+    /// Require an unlock key when a manager starts
+    #[arg(long, value_name = "BOOL", num_args = 0..=1, default_missing_value = "true")]
+    autolock: Option<bool>,
+    /// Enable a release's new features after upgrading all managers; cannot be undone
+    #[arg(long, value_name = "N", value_parser = clap::value_parser!(u32).range(1..))]
+    level: Option<u32>,
+    /// Do not ask for confirmation if tasks would lose secrets or nodes would be locked out
+    #[arg(short, long)]
+    force: bool,
+}
+
+impl ClusterUpdateArgs {
+    pub(super) async fn run(
+        self,
+        global: &GlobalOptions,
+        console: &mut Console,
+    ) -> Result<(), Failure> {
+        let has_changes = self.unconstrained.is_some()
+            || self.quota.is_some()
+            || self.cert_expiry.is_some()
+            || self.forget_former_ca
+            || self.autolock.is_some()
+            || self.level.is_some();
+        if !has_changes {
+            return Err(Failure::usage(
+                "nothing to update: give --unconstrained, --quota, --cert-expiry, --autolock, --forget-former-ca or \
+                 --level",
+            ));
+        }
+        if !self.force && console.is_interactive() {
+            self.confirm_losses(global, console).await?;
+        }
+
+        let unconstrained = match self.unconstrained {
+            Some(Unconstrained::Allow) => v1::Unconstrained::Allow,
+            Some(Unconstrained::Deny) => v1::Unconstrained::Deny,
+            None => v1::Unconstrained::Unspecified,
+        };
+        let request = v1::UpdateClusterRequest {
+            unconstrained: unconstrained.into(),
+            quota_bytes: self.quota,
+            certificate_seconds: self.cert_expiry.map(|time| time.as_secs()),
+            forget_former_cas: self.forget_former_ca,
+            autolock: self.autolock,
+            level: self.level.unwrap_or(0),
+        };
+        let mut manager = ManagerClient::connect(global).await?;
+        let cluster = manager.api.update_cluster(request).await?.into_inner();
+        // A manager before 0.2 ignores the request for a level.
+        if self.level.is_some_and(|level| cluster.level < level) {
+            return Err(Failure::new(
+                "this manager is older than 0.2 and does not support cluster levels; upgrade it \
+                 first",
+            ));
+        }
+
+        console.line(&cluster.id)?;
+        match self.autolock {
+            Some(true) => lock::show_unlock_key(&mut manager, console).await,
+            Some(false) | None => Ok(()),
+        }
+    }
+
+    /// Asks for confirmation if running tasks would lose files, or members would be locked out.
+    async fn confirm_losses(
+        &self,
+        global: &GlobalOptions,
+        console: &mut Console,
+    ) -> Result<(), Failure> {
+        let mut losses = Vec::new();
+        if self.unconstrained == Some(Unconstrained::Deny) {
+            let mut manager = ManagerClient::connect(global).await?;
+            let mut services =
+                manager.api.list_services(v1::ListRequest {}).await?.into_inner().services;
+            services.retain(|service| {
+                service
+                    .spec
+                    .as_ref()
+                    .is_some_and(|spec| spec.constraints.is_empty() && spec.pods.is_empty())
+            });
+            losses.extend(file_loss_warning(&services));
+        }
+        if self.forget_former_ca {
+            let mut manager = ManagerClient::connect(global).await?;
+            let cluster = manager.api.cluster_status(v1::ClusterStatusRequest {}).await?;
+            let cluster = cluster.get_ref();
+            // 0 means that no previous CA is trusted any more, so nobody loses anything.
+            if cluster.former_cas_until != 0 && cluster.former_certificates > 0 {
+                losses.push(lockout_warning(cluster.former_certificates));
+            }
+        }
+        if losses.is_empty() { Ok(()) } else { confirm(console, &losses.join(" ")) }
+    }
+}
+
+/// Says how many members have only a certificate of a previous root CA.
+fn lockout_warning(members: u32) -> String {
+    let have = if members == 1 { "member has" } else { "members have" };
+    format!(
+        "{members} {have} no certificate from the current root CA and will be locked out. Such \
+         managers and nodes must rejoin, and such operators must be recreated."
+    )
+}

@@ -1,0 +1,442 @@
+//! `keyhole node ls`, `inspect`, `update`, `ps` and `rm`: commands about the cluster's nodes.
+
+use clap::{Args, ValueEnum};
+use keyhole_client::manager::{ManagerClient, failure_about, object_request, removed_name};
+use keyhole_client::options::global::GlobalOptions;
+use keyhole_client::options::labels::{self, Label};
+use keyhole_proto::v1;
+use keyhole_terminal::console::{Console, for_each};
+use keyhole_terminal::failure::Failure;
+use keyhole_terminal::prompt::confirm;
+use keyhole_terminal::render::datum::Datum;
+use keyhole_terminal::render::filter::{Filter, FilterSubject};
+use keyhole_terminal::render::inspect::{InspectFormat, InspectOptions, pretty_lines, pretty_list};
+use keyhole_terminal::render::listing::{Columns, ListOptions, Listing, cell};
+use keyhole_terminal::task_table::{PsOptions, TaskTable};
+use keyhole_terminal::text::{natural, time};
+
+use crate::service::tasks_lose_files;
+
+pub(super) static COLUMNS: Columns = Columns {
+    headings: &[
+        ("ID", "ID"),
+        ("Hostname", "HOSTNAME"),
+        ("Status", "STATUS"),
+        ("Availability", "AVAILABILITY"),
+        ("ManagerStatus", "MANAGER STATUS"),
+        ("EngineVersion", "ENGINE VERSION"),
+        ("Revision", "REVISION"),
+        ("Tasks", "TASKS"),
+        ("Address", "ADDRESS"),
+        ("JoinedAt", "JOINED"),
+        ("Labels", "LABELS"),
+        ("Label", "LABEL"),
+    ],
+    table: &[
+        "ID",
+        "Hostname",
+        "Status",
+        "Availability",
+        "ManagerStatus",
+        "EngineVersion",
+        "Revision",
+    ],
+    filters: &["id", "name", "names", "label", "node.label", "status", "availability"],
+};
+
+/// Runs `keyhole node ls`.
+pub(crate) async fn list(
+    options: &ListOptions,
+    global: &GlobalOptions,
+    console: &mut Console,
+) -> Result<(), Failure> {
+    let listing = Listing::new(&COLUMNS, options)?;
+    let mut manager = ManagerClient::connect(global).await?;
+    let mut nodes = manager.api.list_nodes(v1::ListRequest {}).await?.into_inner().nodes;
+    nodes.retain(|node| {
+        let subject = FilterSubject {
+            id: &node.id,
+            name: &node.hostname,
+            labels: Some(&node.labels),
+            properties: &[("status", status(node)), ("availability", availability(node))],
+        };
+        Filter::matches(&options.filters, &subject)
+    });
+    nodes.sort_by(|a, b| natural::compare(&a.hostname, &b.hostname).then_with(|| a.id.cmp(&b.id)));
+    let now = console.now();
+    let rows: Vec<_> = nodes.iter().map(|node| row(node, now)).collect();
+    console.print(&listing.show(&rows)?)
+}
+
+fn status(node: &v1::NodeInfo) -> &'static str {
+    if node.connected { "Ready" } else { "Down" }
+}
+
+fn availability(node: &v1::NodeInfo) -> &'static str {
+    match node.availability() {
+        v1::Availability::Pause => "Pause",
+        v1::Availability::Drain => "Drain",
+        v1::Availability::Active => "Active",
+        v1::Availability::Unspecified => "Unknown",
+    }
+}
+
+fn revision(node: &v1::NodeInfo) -> String {
+    match node.revision {
+        Some(revision) if revision.index > 0 => {
+            format!("{}.{}", revision.incarnation, revision.index)
+        }
+        _ => "-".to_owned(),
+    }
+}
+
+fn row(node: &v1::NodeInfo, now: u64) -> Datum {
+    Datum::Record(vec![
+        ("ID", cell(&node.id)),
+        ("Hostname", cell(&node.hostname)),
+        ("Status", status(node).into()),
+        ("Availability", availability(node).into()),
+        // Always empty, as in Docker for a node that is not a manager. In Keyhole, no node is a
+        // manager.
+        ("ManagerStatus", "".into()),
+        ("EngineVersion", (&node.version).into()),
+        ("Revision", revision(node).into()),
+        ("Tasks", node.tasks.to_string().into()),
+        ("Address", cell(&node.address)),
+        ("JoinedAt", time::ago(node.joined_at, now).into()),
+        ("Labels", cell(&labels::joined(&node.labels))),
+        ("Label", Datum::Lookup(node.labels.clone().into_iter().collect())),
+    ])
+}
+
+/// Arguments of `keyhole node inspect`.
+#[derive(Debug, Args)]
+pub struct NodeInspectArgs {
+    #[command(flatten)]
+    options: InspectOptions,
+    /// Host names, ids or id prefixes
+    #[arg(required = true, value_name = "NODE")]
+    nodes: Vec<String>,
+}
+
+impl NodeInspectArgs {
+    pub(crate) async fn run(
+        self,
+        global: &GlobalOptions,
+        console: &mut Console,
+    ) -> Result<(), Failure> {
+        let inspection = InspectFormat::new(&self.options)?;
+        let mut manager = ManagerClient::connect(global).await?;
+        let fetch = async |_: &mut Console, name: &str| {
+            Ok(manager.api.inspect_node(object_request(name)).await?.into_inner())
+        };
+        let (found, outcome) = for_each(console, &self.nodes, fetch).await;
+        console.print(&inspection.show(&found, datum, pretty)?)?;
+        outcome
+    }
+}
+
+pub(super) fn datum(node: &v1::NodeInfo) -> Datum {
+    let state = if node.connected { "ready" } else { "down" };
+    Datum::Record(vec![
+        ("ID", (&node.id).into()),
+        ("Version", Datum::Record(vec![("Index", node.index.into())])),
+        ("CreatedAt", Datum::time(node.joined_at)),
+        (
+            "Spec",
+            Datum::Record(vec![
+                ("Labels", Datum::labels(&node.labels)),
+                ("Availability", availability(node).to_lowercase().into()),
+            ]),
+        ),
+        (
+            "Description",
+            Datum::Record(vec![
+                ("Hostname", (&node.hostname).into()),
+                ("Engine", Datum::Record(vec![("EngineVersion", (&node.version).into())])),
+            ]),
+        ),
+        ("Status", Datum::Record(vec![("State", state.into()), ("Addr", (&node.address).into())])),
+        ("Revision", revision(node).into()),
+        ("Tasks", node.tasks.into()),
+    ])
+}
+
+fn pretty(node: &v1::NodeInfo) -> String {
+    let lines = [
+        ("ID", node.id.clone()),
+        ("Hostname", node.hostname.clone()),
+        ("Joined at", time::rfc3339(node.joined_at)),
+        ("Status", status(node).to_owned()),
+        ("Availability", availability(node).to_owned()),
+        ("Address", node.address.clone()),
+        ("Version", node.version.clone()),
+        ("Revision", revision(node)),
+        ("Tasks", node.tasks.to_string()),
+    ];
+    pretty_lines(&lines) + &pretty_list("Labels", &labels::pairs(&node.labels))
+}
+
+/// Whether a node may take tasks.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, ValueEnum)]
+enum Availability {
+    // Takes new tasks
+    Active,
+    // Keeps its tasks, but takes no new ones
+    Pause,
+    // Takes no new tasks, and its tasks lose their secrets
+    Drain,
+}
+
+impl Availability {
+    fn to_proto(self) -> v1::Availability {
+        match self {
+            Self::Active => v1::Availability::Active,
+            Self::Pause => v1::Availability::Pause,
+            Self::Drain => v1::Availability::Drain,
+        }
+    }
+}
+
+/// Arguments of `keyhole node update`.
+#[derive(Debug, Args)]
+pub struct NodeUpdateArgs {
+    /// Add or replace a label; constraints can use it
+    #[arg(long, value_name = "KEY[=VALUE]")]
+    label_add: Vec<Label>,
+    /// Remove a label
+    #[arg(long, value_name = "KEY")]
+    label_rm: Vec<String>,
+    /// Accept new tasks (active), refuse new tasks (pause), or also revoke running tasks' secrets (drain)
+    #[arg(long, value_enum)]
+    availability: Option<Availability>,
+    /// Do not ask for confirmation if running tasks would lose their secrets
+    #[arg(short, long)]
+    force: bool,
+    /// Host name or id; the first 12 characters of the id are enough
+    node: String,
+}
+
+impl NodeUpdateArgs {
+    pub(crate) async fn run(
+        self,
+        global: &GlobalOptions,
+        console: &mut Console,
+    ) -> Result<(), Failure> {
+        if self.label_add.is_empty() && self.label_rm.is_empty() && self.availability.is_none() {
+            return Err(Failure::usage(
+                "nothing to update: give --label-add, --label-rm or --availability",
+            ));
+        }
+        let is_drain = self.availability == Some(Availability::Drain);
+        if is_drain && !self.force && console.is_interactive() {
+            confirm_drain(&self.node, global, console).await?;
+        }
+
+        let availability = self.availability.map(Availability::to_proto).unwrap_or_default();
+        let mut request = v1::UpdateNodeRequest {
+            node: self.node.clone(),
+            label_add: labels::to_map(&self.label_add)?,
+            label_rm: self.label_rm,
+            availability: availability.into(),
+            spare_tasks: !self.force && !is_drain && console.is_interactive(),
+        };
+        let mut manager = ManagerClient::connect(global).await?;
+        let mut changed =
+            manager.api.update_node(request.clone()).await.map_err(failure_about(&self.node))?;
+        if let losing @ 1.. = changed.get_ref().spared_tasks {
+            confirm(console, &tasks_lose_files(losing.into(), &format!("on node {}", self.node)))?;
+            request.spare_tasks = false;
+            changed = manager.api.update_node(request).await.map_err(failure_about(&self.node))?;
+        }
+        console.line(&changed.get_ref().hostname)
+    }
+}
+
+/// Asks whether to continue if running tasks of the node have files.
+async fn confirm_drain(
+    node: &str,
+    global: &GlobalOptions,
+    console: &mut Console,
+) -> Result<(), Failure> {
+    let mut manager = ManagerClient::connect(global).await?;
+    let tasks = manager
+        .api
+        .node_tasks(object_request(node))
+        .await
+        .map_err(failure_about(node))?
+        .into_inner()
+        .tasks;
+    let services = manager.api.list_services(v1::ListRequest {}).await?.into_inner().services;
+    let losing = tasks.iter().filter(|task| has_files(task, &services)).count();
+    if losing == 0 {
+        return Ok(());
+    }
+    confirm(console, &tasks_lose_files(losing as u64, &format!("on node {node}")))
+}
+
+fn has_files(task: &v1::TaskInfo, services: &[v1::ServiceInfo]) -> bool {
+    let service = services.iter().find(|service| service.id == task.service_id);
+    let spec = service.and_then(|service| service.spec.as_ref());
+    task.ended_at == 0
+        && task.state != "Rejected"
+        && spec.is_some_and(|spec| !spec.grants.is_empty())
+}
+
+/// Arguments of `keyhole node replace`.
+#[derive(Debug, Args)]
+pub struct NodeReplaceArgs {
+    /// Host name or id of the old node, which must be offline
+    old: String,
+    /// Host name or id of the new node
+    new: String,
+}
+
+impl NodeReplaceArgs {
+    pub(crate) async fn run(
+        self,
+        global: &GlobalOptions,
+        console: &mut Console,
+    ) -> Result<(), Failure> {
+        let mut manager = ManagerClient::connect(global).await?;
+        let old = fetch_node(&mut manager, &self.old).await?;
+        let new = fetch_node(&mut manager, &self.new).await?;
+        if old.connected {
+            let reason = format!(
+                "node {} is connected, so it cannot be replaced; specify the old, offline node \
+                 first",
+                self.old
+            );
+            return Err(Failure::new(reason).about(&self.old));
+        }
+        if old.id == new.id {
+            return Err(Failure::usage(
+                "both arguments refer to the same node; use the ids from 'keyhole node ls'",
+            ));
+        }
+
+        let is_active = old.availability() == v1::Availability::Active;
+        let request = v1::UpdateNodeRequest {
+            node: new.id.clone(),
+            label_add: old.labels.clone(),
+            availability: if is_active {
+                v1::Availability::Unspecified.into()
+            } else {
+                old.availability
+            },
+            ..Default::default()
+        };
+        manager.api.update_node(request).await?;
+        manager
+            .api
+            .remove_node(v1::RemoveNodeRequest { node: old.id.clone(), force: false })
+            .await?;
+
+        for service in manager.api.list_services(v1::ListRequest {}).await?.into_inner().services {
+            if let Some(warning) = stale_constraint_warning(&service, &old, &new) {
+                console.warn(&warning);
+            }
+        }
+        console.line(&new.hostname)
+    }
+}
+
+async fn fetch_node(manager: &mut ManagerClient, name: &str) -> Result<v1::NodeInfo, Failure> {
+    Ok(manager
+        .api
+        .inspect_node(object_request(name))
+        .await
+        .map_err(failure_about(name))?
+        .into_inner())
+}
+
+/// Says how to fix the first constraint of `service` that still refers to the old node.
+fn stale_constraint_warning(
+    service: &v1::ServiceInfo,
+    old: &v1::NodeInfo,
+    new: &v1::NodeInfo,
+) -> Option<String> {
+    let constraint = service.spec.as_ref()?.constraints.iter().find(|constraint| {
+        constraint
+            .split(['=', ' ', ','])
+            .any(|token| token == old.id || (token == old.hostname && token != new.hostname))
+    })?;
+    let (key, value) = constraint.split_at(constraint.find(['=', ' ']).unwrap_or(0));
+    let [before, after] =
+        if key.contains("hostname") { [&old.hostname, &new.hostname] } else { [&old.id, &new.id] };
+    Some(format!(
+        "service {0} still has a constraint on the old node: keyhole service update \
+         --constraint-rm '{constraint}' --constraint-add '{key}{1}' {0}",
+        service.name,
+        value.replacen(before, after, 1)
+    ))
+}
+
+/// Arguments of `keyhole node rm`.
+#[derive(Debug, Args)]
+pub struct NodeRmArgs {
+    /// Remove connected nodes too; their tasks lose their secrets immediately
+    #[arg(short, long)]
+    force: bool,
+    /// Host names or ids; the first 12 characters of an id are enough
+    #[arg(required = true, value_name = "NODE")]
+    nodes: Vec<String>,
+}
+
+impl NodeRmArgs {
+    pub(crate) async fn run(
+        self,
+        global: &GlobalOptions,
+        console: &mut Console,
+    ) -> Result<(), Failure> {
+        let mut manager = ManagerClient::connect(global).await?;
+        let force = self.force;
+        let remove = async |console: &mut Console, name: &str| {
+            let request = v1::RemoveNodeRequest { node: name.to_owned(), force };
+            let removed = manager.api.remove_node(request).await?.into_inner();
+            console.note(&format!(
+                "If the node was compromised, list the secrets to rotate: \
+                 keyhole audit exposed --node {}",
+                removed.id
+            ));
+            if force && !removed.is_in_kubernetes {
+                console.warn(
+                    "this machine can rejoin with the join token, unless you have replaced it: \
+                     keyhole cluster join-token --rotate node",
+                );
+            }
+            console.line(&removed_name(removed, name))
+        };
+        let (_, outcome) = for_each(console, &self.nodes, remove).await;
+        outcome
+    }
+}
+
+/// Arguments of `keyhole node ps`.
+#[derive(Debug, Args)]
+pub struct NodePsArgs {
+    #[command(flatten)]
+    options: PsOptions,
+    /// Host names, ids or id prefixes
+    #[arg(required = true, value_name = "NODE")]
+    nodes: Vec<String>,
+}
+
+impl NodePsArgs {
+    pub(crate) async fn run(
+        self,
+        global: &GlobalOptions,
+        console: &mut Console,
+    ) -> Result<(), Failure> {
+        let table = TaskTable::new(&self.options)?;
+        let mut manager = ManagerClient::connect(global).await?;
+        let fetch = async |_: &mut Console, name: &str| {
+            Ok(manager.api.node_tasks(object_request(name)).await?.into_inner().tasks)
+        };
+        let (found, outcome) = for_each(console, &self.nodes, fetch).await;
+        if outcome.is_ok() || !found.is_empty() {
+            console.print(&table.show(found.concat(), console.now())?)?;
+        }
+        outcome
+    }
+}

@@ -1,0 +1,389 @@
+//! `keyhole operator`: manages operators, who use the cluster from other machines with a
+//! certificate of their own.
+//!
+//! Invariant: an operator's private key is generated here, and is written only to the operator's
+//! credentials file.
+
+use std::path::PathBuf;
+use std::time::Duration;
+
+use clap::{Args, Subcommand, ValueEnum};
+use keyhole_client::bundle::{CredentialBundle, NewCredentialsFile, role_name};
+use keyhole_client::contexts::{Context, ContextStore};
+use keyhole_client::manager::{
+    ManagerClient, failure_about, object_request, removed_name, renew_certificate,
+};
+use keyhole_client::options::global::GlobalOptions;
+use keyhole_domain::min_level;
+use keyhole_proto::v1;
+use keyhole_terminal::console::{Console, for_each};
+use keyhole_terminal::failure::Failure;
+use keyhole_terminal::render::datum::Datum;
+use keyhole_terminal::render::filter::{Filter, FilterSubject};
+use keyhole_terminal::render::inspect::{InspectFormat, InspectOptions, pretty_lines};
+use keyhole_terminal::render::listing::{Columns, ListOptions, Listing, cell};
+use keyhole_terminal::text::{natural, time};
+use keyhole_terminal::value;
+use keyhole_wire::tls::certificate::key_and_csr;
+
+static COLUMNS: Columns = Columns {
+    headings: &[
+        ("ID", "ID"),
+        ("Name", "NAME"),
+        ("Role", "ROLE"),
+        ("Secrets", "SECRETS"),
+        ("Services", "SERVICES"),
+        ("Expires", "EXPIRES"),
+        ("CreatedAt", "CREATED"),
+    ],
+    table: &["ID", "Name", "Role", "Secrets", "Services", "Expires"],
+    filters: &["id", "name", "names", "role"],
+};
+
+/// The commands below `keyhole operator`.
+#[derive(Debug, Subcommand)]
+pub enum OperatorCommand {
+    /// Create an operator and write its credentials file
+    #[command(after_help = "Examples:\n  \
+        keyhole operator create ann --role admin --out ann.toml\n  \
+        keyhole operator create ci --role writer --secrets 'web-*' --services web --expiry 30d \\\n    \
+        --out ci.toml\n  \
+        keyhole operator create watch --role auditor --out watch.toml\n\n\
+        Send the file to the operator over a private channel; the key in it is stored nowhere else. To import \
+        it: keyhole context create NAME --from FILE")]
+    Create(OperatorCreateArgs),
+    /// Renew the certificate of a context
+    #[command(after_help = "Examples:\n  \
+        keyhole operator renew\n  \
+        keyhole --context prod operator renew     # from a timer, once a month\n\n\
+        The context gets the cluster's current root CA too.")]
+    Renew,
+    /// List operators
+    #[command(
+        visible_alias = "list",
+        after_help = keyhole_terminal::help::list("Examples:\n  \
+        keyhole operator ls\n  \
+        keyhole operator ls -f role=admin --format '{{.Name}} {{.Expires}}'", &COLUMNS)
+    )]
+    Ls(ListOptions),
+    /// Show details of operators
+    #[command(after_help = keyhole_terminal::help::object("Examples:\n  \
+        keyhole operator inspect ann\n  \
+        keyhole operator inspect --format '{{.ExpiresAt}}' ann", datum))]
+    Inspect(OperatorInspectArgs),
+    /// Remove operators and close their connections immediately
+    #[command(
+        visible_alias = "remove",
+        after_help = "Examples:\n  \
+        keyhole operator rm ann"
+    )]
+    Rm(OperatorRmArgs),
+}
+
+/// The role of an operator.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, ValueEnum)]
+enum Role {
+    // May do everything
+    Admin,
+    // May change secrets and services
+    Writer,
+    // May only read
+    Auditor,
+    // May deliver new credentials of secrets with a source
+    Rotator,
+    // May make backups for its recipients
+    Backup,
+}
+
+impl Role {
+    fn to_proto(self) -> v1::OperatorRole {
+        match self {
+            Self::Admin => v1::OperatorRole::Admin,
+            Self::Writer => v1::OperatorRole::Writer,
+            Self::Auditor => v1::OperatorRole::Auditor,
+            Self::Rotator => v1::OperatorRole::Rotator,
+            Self::Backup => v1::OperatorRole::Backup,
+        }
+    }
+}
+
+/// Arguments of `keyhole operator create`.
+#[derive(Debug, Args)]
+pub struct OperatorCreateArgs {
+    /// Name of the operator
+    name: String,
+    /// Role: admin has full access, writer changes secrets and services, auditor is read-only, rotator rotates credentials at their source, backup creates backups
+    #[arg(long, value_enum)]
+    role: Role,
+    /// Allow only secrets whose names match this pattern: web-*, db_?
+    #[arg(long, value_name = "PATTERN")]
+    secrets: Vec<String>,
+    /// Allow only services whose names match this pattern: web-*, db_?
+    #[arg(long, value_name = "PATTERN")]
+    services: Vec<String>,
+    /// For the role backup: allow only backups for this age recipient; can be repeated
+    #[arg(long, value_name = "AGE1...")]
+    recipient: Vec<String>,
+    /// Lifetime of the certificates: 90d, 12h
+    #[arg(long, value_name = "TIME", default_value = "90d", value_parser = humantime::parse_duration)]
+    expiry: Duration,
+    /// New file for the certificate and key; - for standard output
+    #[arg(long, value_name = "FILE", required_unless_present = "pods")]
+    out: Option<PathBuf>,
+    /// Let the pods of this service account log in with their tokens, instead of a key
+    #[arg(long, value_name = "NAMESPACE/ACCOUNT", conflicts_with_all = ["out", "expiry"])]
+    pods: Option<String>,
+}
+
+/// Arguments of `keyhole operator inspect`.
+#[derive(Debug, Args)]
+pub struct OperatorInspectArgs {
+    #[command(flatten)]
+    options: InspectOptions,
+    /// Names or ids
+    #[arg(required = true, value_name = "OPERATOR")]
+    operators: Vec<String>,
+}
+
+/// Arguments of `keyhole operator rm`.
+#[derive(Debug, Args)]
+pub struct OperatorRmArgs {
+    /// Names or ids
+    #[arg(required = true, value_name = "OPERATOR")]
+    operators: Vec<String>,
+}
+
+impl OperatorCommand {
+    pub(crate) async fn run(
+        self,
+        global: &GlobalOptions,
+        console: &mut Console,
+    ) -> Result<(), Failure> {
+        match self {
+            Self::Create(create) => create.run(global, console).await,
+            Self::Renew => renew(global, console).await,
+            Self::Ls(options) => list(&options, global, console).await,
+            Self::Inspect(inspect) => inspect.run(global, console).await,
+            Self::Rm(rm) => rm.run(global, console).await,
+        }
+    }
+}
+
+impl OperatorCreateArgs {
+    async fn run(self, global: &GlobalOptions, console: &mut Console) -> Result<(), Failure> {
+        value::protect_process()?;
+        let mut manager = ManagerClient::connect(global).await?;
+        let mut request = v1::CreateOperatorRequest {
+            name: self.name.clone(),
+            role: self.role.to_proto().into(),
+            secrets: self.secrets,
+            services: self.services,
+            seconds: self.expiry.as_secs(),
+            csr: Default::default(),
+            pods: self.pods,
+            recipients: self.recipient,
+        };
+        let Some(out) = self.out else {
+            return create_for_pods(&mut manager, request, console).await;
+        };
+
+        let is_piped = out.as_os_str() == "-";
+        if is_piped && std::io::IsTerminal::is_terminal(&std::io::stdout()) {
+            return Err(Failure::usage(
+                "--out - would print the operator's private key to the terminal; redirect the \
+                 output to a file",
+            ));
+        }
+        let file = if is_piped { None } else { Some(NewCredentialsFile::create(&out)?) };
+
+        let (key, csr) = key_and_csr().map_err(Failure::new)?;
+        request.csr = csr.into();
+        let created = manager
+            .api
+            .create_operator(request)
+            .await
+            .map_err(failure_about(&self.name))?
+            .into_inner();
+
+        let bundle = CredentialBundle::new(&created, &key);
+        let Some(mut file) = file else { return console.print(&bundle.to_text()?) };
+        file.write(&bundle).map_err(|failure| {
+            Failure::new(format!(
+                "{failure}; operator {0} was created but cannot be used: remove it with 'keyhole operator rm {0}'",
+                self.name
+            ))
+        })?;
+        file.keep();
+        console.hint(&format!(
+            "{} contains the operator's private key. The operator imports it with 'keyhole \
+             context create NAME --from {}'.",
+            out.display(),
+            out.display()
+        ));
+        console.line(&created.operator.unwrap_or_default().id)
+    }
+}
+
+/// Creates an operator without a key, as whom pods log in with their service account tokens.
+async fn create_for_pods(
+    manager: &mut ManagerClient,
+    request: v1::CreateOperatorRequest,
+    console: &mut Console,
+) -> Result<(), Failure> {
+    manager.require_level(min_level::POD_OPERATORS, "--pods").await?;
+    let name = request.name.clone();
+    let created = manager.api.create_operator(request).await.map_err(failure_about(&name))?;
+    console.line(&created.into_inner().operator.unwrap_or_default().id)
+}
+
+async fn renew(global: &GlobalOptions, console: &mut Console) -> Result<(), Failure> {
+    value::protect_process()?;
+    let context = ContextStore::selected_context(global)?.ok_or_else(|| {
+        Failure::usage(
+            "no context is selected, so there is no certificate to renew; select one \
+            with --context",
+        )
+    })?;
+    let (context, expires_at) = renew_context(global, context).await?;
+    let expiry = time::expiry(expires_at, console.now());
+    console.line(&format!("{}: {expiry}", context.name))
+}
+
+/// Renews the certificate of a context. Returns the new context, and the time when the new
+/// certificate expires, in nanoseconds since 1970.
+///
+/// If the root CA has changed, the certificate is renewed twice. The second request uses a
+/// connection with the new certificate, so the cluster sees that this operator no longer needs the
+/// previous CA.
+pub(crate) async fn renew_context(
+    global: &GlobalOptions,
+    context: Context,
+) -> Result<(Context, u64), Failure> {
+    let (updated, expires_at) = renew_once(global, &context).await?;
+    if updated.bundle.has_same_ca(&context.bundle) {
+        Ok((updated, expires_at))
+    } else {
+        renew_once(global, &updated).await
+    }
+}
+
+async fn renew_once(global: &GlobalOptions, context: &Context) -> Result<(Context, u64), Failure> {
+    let (context, expires_at) = renew_certificate(context).await?;
+    ContextStore::open(global)?.replace(&context)?;
+    Ok((context, expires_at))
+}
+
+/// The patterns for a table. No pattern means that all names are allowed.
+fn patterns(patterns: &[String]) -> String {
+    match patterns {
+        [] => "*".to_owned(),
+        some => some.join(","),
+    }
+}
+
+async fn list(
+    options: &ListOptions,
+    global: &GlobalOptions,
+    console: &mut Console,
+) -> Result<(), Failure> {
+    let listing = Listing::new(&COLUMNS, options)?;
+    let mut manager = ManagerClient::connect(global).await?;
+    let found = manager.api.list_operators(v1::ListRequest {}).await?.into_inner();
+    let mut operators = found.operators;
+    operators.retain(|operator| {
+        let subject = FilterSubject {
+            id: &operator.id,
+            name: &operator.name,
+            labels: None,
+            properties: &[("role", role_name(operator.role()))],
+        };
+        Filter::matches(&options.filters, &subject)
+    });
+    operators.sort_by(|a, b| natural::compare(&a.name, &b.name));
+    let now = console.now();
+    let rows: Vec<_> = operators.iter().map(|operator| row(operator, now)).collect();
+    console.print(&listing.show(&rows)?)
+}
+
+fn row(operator: &v1::OperatorInfo, now: u64) -> Datum {
+    Datum::Record(vec![
+        ("ID", cell(&operator.id)),
+        ("Name", cell(&operator.name)),
+        ("Role", role_name(operator.role()).into()),
+        ("Secrets", cell(&patterns(&operator.secrets))),
+        ("Services", cell(&patterns(&operator.services))),
+        (
+            "Expires",
+            if operator.pods.is_some() {
+                "Never".into()
+            } else {
+                time::until(operator.expires_at, now).into()
+            },
+        ),
+        ("CreatedAt", time::ago(operator.created_at, now).into()),
+    ])
+}
+
+impl OperatorInspectArgs {
+    async fn run(self, global: &GlobalOptions, console: &mut Console) -> Result<(), Failure> {
+        let inspection = InspectFormat::new(&self.options)?;
+        let mut manager = ManagerClient::connect(global).await?;
+        let fetch = async |_: &mut Console, name: &str| {
+            Ok(manager.api.inspect_operator(object_request(name)).await?.into_inner())
+        };
+        let (found, outcome) = for_each(console, &self.operators, fetch).await;
+        let now = console.now();
+        console.print(&inspection.show(&found, datum, |operator| pretty(operator, now))?)?;
+        outcome
+    }
+}
+
+fn datum(operator: &v1::OperatorInfo) -> Datum {
+    let list = |texts: &[String]| Datum::List(texts.iter().map(Into::into).collect());
+    Datum::Record(vec![
+        ("ID", (&operator.id).into()),
+        ("Name", (&operator.name).into()),
+        ("Role", role_name(operator.role()).into()),
+        ("Secrets", list(&operator.secrets)),
+        ("Services", list(&operator.services)),
+        ("CreatedAt", Datum::time(operator.created_at)),
+        ("ExpiresAt", Datum::time(operator.expires_at)),
+        ("CertificateSeconds", operator.seconds.into()),
+        ("Recipients", list(&operator.recipients)),
+        ("Pods", list(operator.pods.as_slice())),
+    ])
+}
+
+fn pretty(operator: &v1::OperatorInfo, now: u64) -> String {
+    let lifetime = Duration::from_secs(operator.seconds);
+    pretty_lines(&[
+        ("ID", operator.id.clone()),
+        ("Name", operator.name.clone()),
+        ("Role", role_name(operator.role()).to_owned()),
+        ("Secrets", patterns(&operator.secrets)),
+        ("Services", patterns(&operator.services)),
+        ("Created at", time::rfc3339(operator.created_at)),
+        ("Certificates", format!("valid for {}", humantime::format_duration(lifetime))),
+        match &operator.pods {
+            Some(pods) => ("Pods", pods.clone()),
+            None => ("Newest", time::expiry(operator.expires_at, now)),
+        },
+    ])
+}
+
+impl OperatorRmArgs {
+    async fn run(self, global: &GlobalOptions, console: &mut Console) -> Result<(), Failure> {
+        let mut manager = ManagerClient::connect(global).await?;
+        let remove = async |console: &mut Console, name: &str| {
+            let removed = manager.api.remove_operator(object_request(name)).await?.into_inner();
+            console.note(&format!(
+                "To list the values that this operator may know: keyhole audit exposed --operator \
+                 {}",
+                removed.id
+            ));
+            console.line(&removed_name(removed, name))
+        };
+        let (_, outcome) = for_each(console, &self.operators, remove).await;
+        outcome
+    }
+}

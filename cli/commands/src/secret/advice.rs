@@ -1,0 +1,162 @@
+//! What to do about a task that still has an old version.
+//!
+//! Invariant: every suggested command is safe to copy blindly. `reads=each-use` would hide a
+//! program that reads only at startup, and a signal kills a program that does not expect it.
+
+use keyhole_domain::{HoldKind, OnRotate, ReadPattern, SecretName};
+use keyhole_proto::v1;
+use keyhole_proto::v1::rollout_info::Phase;
+use keyhole_terminal::text::shell_quote;
+use keyhole_wire::records::hold_kind_from_proto;
+
+use super::readers::{outdated, task_location};
+
+/// As [`lines`], unless the new version has broken a service: reloading others would spread it.
+pub(crate) fn next_steps(secret: &v1::SecretDelivery, rollouts: &[v1::RolloutInfo]) -> Vec<String> {
+    let Some(failed) = rollouts.iter().find(|rollout| rollout.phase() == Phase::Failed) else {
+        let skipped = rollouts.iter().filter_map(|rollout| {
+            Some(format!("{}: {}", rollout.service, rollout.restart_warning.as_ref()?))
+        });
+        return skipped.chain(lines(secret)).collect();
+    };
+    let service =
+        if failed.service.is_empty() { "a service outside your scope" } else { &failed.service };
+    let mut steps = vec![format!(
+        "The latest change failed in {service}, so do not reload or restart other tasks yet."
+    )];
+    steps.extend(failed.advice.iter().map(|line| format!("  {line}")));
+    steps
+}
+
+/// The advice for the first outdated task. Empty if there is none.
+pub(super) fn lines(secret: &v1::SecretDelivery) -> Vec<String> {
+    let Some((task, reads)) = secret
+        .tasks
+        .iter()
+        .filter(|task| task.connected && outdated(task).next().is_some())
+        .find_map(|task| Some((task, task.reads.as_ref()?)))
+    else {
+        return Vec::new();
+    };
+    let service = &task.service;
+    // A restart by hand would take down the replicas that a paused rollout protects.
+    if !task.is_revoked && task.on_rotate.parse().is_ok_and(OnRotate::is_restart) {
+        return vec![format!(
+            "Keyhole restarts the tasks of {service} where it can. Check 'keyhole status' before \
+             you restart a task yourself."
+        )];
+    }
+
+    let holds = |kind| outdated(task).any(|holder| hold_kind_from_proto(holder) == kind);
+    let needs_restart =
+        task.is_revoked || holds(HoldKind::InitContainer) || holds(HoldKind::Variable);
+    let action = immediate_action(task, reads, needs_restart);
+    let mut lines =
+        vec![format!("To update {}:", task_location(task)), format!("  now:     {action}")];
+    if task.is_revoked {
+        lines.push(format!(
+            "The task no longer gets this secret; see 'keyhole service ps {service}'."
+        ));
+    } else if holds(HoldKind::Variable) {
+        lines.push(format!("  always:  keyhole service update --on-rotate restart {service}"));
+    }
+    if needs_restart {
+        return lines;
+    }
+
+    if task.on_rotate.is_empty() && reads.unit.is_empty() {
+        lines.push(
+            "  always:  let Keyhole notify it; see --on-rotate in 'keyhole service update --help'"
+                .to_owned(),
+        );
+    } else if task.on_rotate.is_empty() {
+        lines.push(format!("  always:  keyhole service update --on-rotate reload {service}"));
+        lines.push("If the unit has no ExecReload=, use --on-rotate restart instead.".to_owned());
+    }
+    let is_resolved_by = |pattern: ReadPattern| {
+        outdated(task).all(|holder| !pattern.counts(hold_kind_from_proto(holder)))
+    };
+    if is_resolved_by(ReadPattern::IgnoreForks) {
+        lines.push(
+            "Only child processes have the old version. Check the program's log to confirm that \
+             it accepted the new version."
+                .to_owned(),
+        );
+        lines.push(format!(
+            "If the children never use the secret: {}",
+            set_reads_command(secret, task, ReadPattern::IgnoreForks)
+        ));
+    } else if reads.opens_repeatedly && is_resolved_by(ReadPattern::EachUse) {
+        lines.push(format!(
+            "The program opens the file repeatedly. Run this only if it rereads the file at each \
+             use, or old versions go unreported: {}",
+            set_reads_command(secret, task, ReadPattern::EachUse)
+        ));
+    }
+    lines
+}
+
+fn immediate_action(
+    task: &v1::TaskDelivery,
+    reads: &v1::SecretReads,
+    needs_restart: bool,
+) -> String {
+    let action = if needs_restart { "restart" } else { "reload or restart" };
+    match (reads.unit.as_str(), reads.container.as_str()) {
+        ("", "") if task.pod.is_empty() => format!("{action} the program"),
+        ("", "") if needs_restart => {
+            "replace the pod, as with 'kubectl rollout restart'".to_owned()
+        }
+        ("", "") => "reload the program, or replace the pod".to_owned(),
+        ("", container) => format!("{action} the container {container}"),
+        (unit, _) if needs_restart => format!("systemctl restart {}", shell_quote(unit)),
+        (unit, _) => format!("systemctl reload-or-restart {}", shell_quote(unit)),
+    }
+}
+
+fn set_reads_command(
+    secret: &v1::SecretDelivery,
+    task: &v1::TaskDelivery,
+    reads: ReadPattern,
+) -> String {
+    let source = if task.template.is_empty() { &secret.name } else { &task.template };
+    // Older managers do not report the target, and a template may be outside the caller's scope.
+    if task.target.is_empty() || source.parse::<SecretName>().is_err() {
+        return format!("set reads={reads} on its grant");
+    }
+    let grant = shell_quote(&format!("source={source},target={},reads={reads}", task.target));
+    format!("keyhole service update --secret-add {grant} {}", task.service)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn advice(reads: v1::SecretReads) -> String {
+        let holders = vec![v1::Holder { version: 1, pid: 5, ..Default::default() }];
+        let task = v1::TaskDelivery {
+            service: "web".into(),
+            hostname: "box".into(),
+            target: "tls/key".into(),
+            version: 2,
+            connected: true,
+            reads: Some(v1::SecretReads { holders, ..reads }),
+            ..Default::default()
+        };
+        lines(&v1::SecretDelivery { name: "key".into(), tasks: vec![task], ..Default::default() })
+            .join("\n")
+    }
+
+    #[test]
+    fn a_reload_comes_first_and_each_use_needs_evidence() {
+        let unit = v1::SecretReads { unit: r"a\x2db.service".into(), ..Default::default() };
+        let expected = r"To update web on box (a\x2db.service):
+  now:     systemctl reload-or-restart 'a\x2db.service'
+  always:  keyhole service update --on-rotate reload web
+If the unit has no ExecReload=, use --on-rotate restart instead.";
+        assert_eq!(advice(unit.clone()), expected);
+        let repeated = advice(v1::SecretReads { opens_repeatedly: true, ..unit });
+        assert!(repeated.starts_with(expected), "{repeated}");
+        assert!(repeated.ends_with("--secret-add source=key,target=tls/key,reads=each-use web"));
+    }
+}

@@ -1,0 +1,290 @@
+//! `--wait` after a change.
+
+use std::str::FromStr;
+use std::time::Duration;
+
+use clap::Args;
+use keyhole_client::manager::ManagerClient;
+use keyhole_client::secrets::rollouts;
+use keyhole_proto::v1;
+use keyhole_terminal::console::Console;
+use keyhole_terminal::failure::Failure;
+use tokio::time::{Instant, sleep, timeout_at};
+
+use super::read_wait;
+
+/// Options for waiting until a change has reached the nodes.
+#[derive(Debug, Args)]
+pub(crate) struct WaitOptions {
+    /// Wait until all nodes have the change; with =read, until no process has an old version and the tasks are healthy
+    #[arg(long, value_name = "read", num_args = 0..=1, require_equals = true, default_missing_value = "true")]
+    wait: Option<WaitFor>,
+    /// Stop waiting after this time, with exit code 1
+    #[arg(long, value_name = "TIME", value_parser = humantime::parse_duration, requires = "wait")]
+    wait_timeout: Option<Duration>,
+    /// Whether the caller reports the delivery in its own words.
+    #[arg(skip)]
+    is_quiet: bool,
+}
+
+/// What `--wait` waits for.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+enum WaitFor {
+    /// `--wait=false`, which an environment variable can also set.
+    Nothing,
+    /// All nodes show the change.
+    Delivery,
+    /// No process has an old version any more.
+    Read,
+}
+
+impl FromStr for WaitFor {
+    type Err = String;
+
+    fn from_str(text: &str) -> Result<Self, String> {
+        match text.to_ascii_lowercase().as_str() {
+            "read" => Ok(Self::Read),
+            // Environment variables and the options file spell other flags this way.
+            "true" | "yes" | "on" | "1" | "y" | "t" => Ok(Self::Delivery),
+            "false" | "no" | "off" | "0" | "n" | "f" => Ok(Self::Nothing),
+            _ => Err("write --wait or --wait=read".to_owned()),
+        }
+    }
+}
+
+const PROGRESS_INTERVAL: Duration = Duration::from_millis(500);
+/// How long a change that restarts tasks waits for the nodes to say whether they can.
+const REPORT_TIMEOUT: Duration = Duration::from_secs(5);
+const REPORT_INTERVAL: Duration = Duration::from_millis(100);
+/// The most nodes that a progress line names.
+const MAX_LISTED_NODES: usize = 5;
+/// The longest wait is 100 years. The sum of a larger limit and the current time could overflow.
+const MAX_WAIT_TIMEOUT: Duration = Duration::from_secs(3_600 * 24 * 36_500);
+
+impl WaitOptions {
+    /// Whether `--wait=false` was given.
+    pub(super) fn is_disabled(&self) -> bool {
+        self.wait == Some(WaitFor::Nothing)
+    }
+
+    pub(super) fn is_enabled(&self) -> bool {
+        self.wait.is_some() && !self.is_disabled()
+    }
+
+    /// These options with `--wait` as the default, and without the final report.
+    pub(super) fn enabled_by_default(&self) -> Self {
+        Self { wait: self.wait.or(Some(WaitFor::Delivery)), is_quiet: true, ..*self }
+    }
+
+    pub(super) fn timeout(&self) -> Option<Duration> {
+        self.wait_timeout
+    }
+
+    /// Refuses `--wait=read` for commands that are not about a secret.
+    pub(crate) fn reject_read(&self) -> Result<(), Failure> {
+        match self.wait {
+            Some(WaitFor::Read) => Err(Failure::usage(
+                "--wait=read is for secrets: 'keyhole secret rotate --wait=read'; here, use --wait",
+            )),
+            _ => Ok(()),
+        }
+    }
+
+    /// With `--wait`, waits until the nodes show the changed secrets.
+    pub(super) async fn run(
+        &self,
+        manager: &mut ManagerClient,
+        console: &mut Console,
+        changed: &[v1::SecretChanged],
+    ) -> Result<(), Failure> {
+        // `--wait=read` reports these tasks at its end.
+        if self.wait != Some(WaitFor::Read) && changed.iter().any(|secret| secret.causes_restarts) {
+            warn_of_skipped_restarts(manager, console, changed).await;
+        }
+        let is_resumed = false;
+        self.run_for_secrets(manager, console, changed, is_resumed).await
+    }
+
+    /// Like [`Self::run`], for a change that an earlier command made. It may also be a revocation.
+    pub(super) async fn resume(
+        &self,
+        manager: &mut ManagerClient,
+        console: &mut Console,
+        changed: &[v1::SecretChanged],
+    ) -> Result<(), Failure> {
+        let is_resumed = true;
+        self.run_for_secrets(manager, console, changed, is_resumed).await
+    }
+
+    async fn run_for_secrets(
+        &self,
+        manager: &mut ManagerClient,
+        console: &mut Console,
+        changed: &[v1::SecretChanged],
+        is_resumed: bool,
+    ) -> Result<(), Failure> {
+        let revisions = changed.iter().filter_map(|secret| secret.revision);
+        let revision = revisions.max_by_key(|r| (r.incarnation, r.index));
+        let secrets = changed.iter().map(|secret| secret.id.clone()).collect();
+        let started = Instant::now();
+        self.wait_for_delivery(
+            manager,
+            console,
+            v1::WatchDeliveryRequest { revision, secrets, services: Vec::new(), is_resumed },
+        )
+        .await?;
+        match self.wait {
+            Some(WaitFor::Read) => {
+                read_wait::run(manager, console, changed, started, self.wait_timeout).await
+            }
+            _ => Ok(()),
+        }
+    }
+
+    /// With `--wait`, waits until the nodes that a change of these services affects have its revision.
+    pub(crate) async fn run_for_services(
+        &self,
+        manager: &mut ManagerClient,
+        console: &mut Console,
+        revision: Option<v1::RevisionRef>,
+        services: Vec<String>,
+    ) -> Result<(), Failure> {
+        let request = v1::WatchDeliveryRequest { revision, services, ..Default::default() };
+        self.wait_for_delivery(manager, console, request).await
+    }
+
+    async fn wait_for_delivery(
+        &self,
+        manager: &mut ManagerClient,
+        console: &mut Console,
+        request: v1::WatchDeliveryRequest,
+    ) -> Result<(), Failure> {
+        if !self.is_enabled() {
+            return Ok(());
+        }
+
+        let mut stream =
+            manager.api.watch_delivery(request).await.map_err(wait_failure)?.into_inner();
+        let timeout = self.wait_timeout.unwrap_or(MAX_WAIT_TIMEOUT).min(MAX_WAIT_TIMEOUT);
+        let started = Instant::now();
+        let deadline = started + timeout;
+        let mut last = v1::DeliveryProgress::default();
+        let outcome = loop {
+            let wake_at = deadline.min(Instant::now() + PROGRESS_INTERVAL);
+            match timeout_at(wake_at, stream.message()).await {
+                // Nothing is new, so only the progress line is refreshed.
+                Err(_) if Instant::now() < deadline => {}
+                // Only nodes without a connection are left.
+                Err(_) if last.waiting.is_empty() && !last.unreachable.is_empty() => break Ok(()),
+                Err(_) => break Err(Failure::new(timeout_message(&last, timeout))),
+                Ok(Err(status)) => break Err(wait_failure(status)),
+                Ok(Ok(None)) => break Ok(()),
+                Ok(Ok(Some(progress))) => last = progress,
+            }
+            console.waiting(&progress_line(&last), started.elapsed());
+        };
+        console.progress("");
+        outcome?;
+
+        require_delivered(&last)?;
+        if self.wait == Some(WaitFor::Delivery) && !self.is_quiet {
+            console.note(&match last.nodes {
+                0 => "no known task is affected".to_owned(),
+                1 => "delivered to 1 node".to_owned(),
+                nodes => format!("delivered to {nodes} nodes"),
+            });
+        }
+        Ok(())
+    }
+}
+
+/// Warns of tasks that Keyhole cannot restart. The change is saved, so an error is only a warning.
+async fn warn_of_skipped_restarts(
+    manager: &mut ManagerClient,
+    console: &mut Console,
+    changed: &[v1::SecretChanged],
+) {
+    let cannot_check = |cause: String| {
+        format!("cannot check whether all tasks can be restarted: {cause}; see 'keyhole status'")
+    };
+    let rollouts = match reported_rollouts(manager, changed).await {
+        Ok(rollouts) => rollouts,
+        Err(failure) => return console.warn(&cannot_check(failure.to_string())),
+    };
+    for rollout in rollouts {
+        let silence = rollout
+            .silent_node
+            .map(|hostname| cannot_check(format!("node {hostname} has not answered")));
+        if let Some(warning) = rollout.restart_warning.or(silence) {
+            console.warn(&format!("{}: {warning}", rollout.service));
+        }
+    }
+}
+
+/// The rollouts of a change. A node reports on its tasks only once it has the change, so this waits
+/// for the nodes, but no longer than [`REPORT_TIMEOUT`].
+async fn reported_rollouts(
+    manager: &mut ManagerClient,
+    changed: &[v1::SecretChanged],
+) -> Result<Vec<v1::RolloutInfo>, Failure> {
+    let deadline = Instant::now() + REPORT_TIMEOUT;
+    loop {
+        let rollouts = rollouts(manager, changed).await?.into_inner().rollouts;
+        if rollouts.iter().all(|rollout| rollout.silent_node.is_none())
+            || Instant::now() >= deadline
+        {
+            return Ok(rollouts);
+        }
+        sleep(REPORT_INTERVAL).await;
+    }
+}
+
+/// Returns an error if the last report names a node that does not have the change.
+fn require_delivered(last: &v1::DeliveryProgress) -> Result<(), Failure> {
+    if !last.unreachable.is_empty() {
+        return Err(Failure::new(format!(
+            "the change was saved, but not delivered to {}; offline nodes get it when they reconnect",
+            last.unreachable.join(", ")
+        )));
+    }
+    if !last.waiting.is_empty() {
+        return Err(Failure::new(format!(
+            "the manager stopped reporting before {} had the change; check with 'keyhole secret status'",
+            last.waiting.join(", ")
+        )));
+    }
+    Ok(())
+}
+
+fn wait_failure(status: tonic::Status) -> Failure {
+    Failure::while_waiting("the change was saved", "secret status", &status)
+}
+
+fn progress_line(progress: &v1::DeliveryProgress) -> String {
+    let v1::DeliveryProgress { nodes, delivered, waiting, .. } = progress;
+    match waiting.as_slice() {
+        [] => format!("delivered to {delivered} of {nodes} nodes"),
+        waiting => {
+            let listed = waiting
+                .iter()
+                .take(MAX_LISTED_NODES)
+                .map(String::as_str)
+                .collect::<Vec<_>>()
+                .join(", ");
+            let more = if waiting.len() > MAX_LISTED_NODES { ", ..." } else { "" };
+            format!("delivered to {delivered} of {nodes} nodes; waiting for {listed}{more}")
+        }
+    }
+}
+
+fn timeout_message(last: &v1::DeliveryProgress, timeout: Duration) -> String {
+    let waiting = match last.waiting.as_slice() {
+        [] => "the manager's answer".to_owned(),
+        nodes => nodes.join(", "),
+    };
+    format!(
+        "gave up after {} waiting for {waiting}; the change was saved: check its delivery with \
+         'keyhole secret status'",
+        humantime::format_duration(timeout)
+    )
+}

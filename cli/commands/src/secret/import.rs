@@ -1,0 +1,311 @@
+//! `keyhole secret import`: a one-time copy from a `.env` file or an external store.
+
+mod sops_names;
+
+use std::collections::BTreeMap;
+use std::io::Read;
+use std::path::{Path, PathBuf};
+
+use clap::{ArgGroup, Args};
+use keyhole_client::manager::ManagerClient;
+use keyhole_client::options::global::GlobalOptions;
+use keyhole_client::options::labels::{self, Label};
+use keyhole_client::secrets::{AppliedSecret, SecretChange, apply, item_values, result_lines};
+use keyhole_domain::{SecretName, SectionName};
+use keyhole_launcher::env_file::{self, EnvDialect, EnvVariable, MAX_FILE_BYTES};
+use keyhole_proto::v1;
+use keyhole_rotator::config::StoreSection;
+use keyhole_rotator::source::SourcePaths;
+use keyhole_rotator::stores::batch::{Batches, SPLIT_WARNING};
+use keyhole_rotator::stores::fetch::{FetchedItem, FetchedPage, FieldValue};
+use keyhole_rotator::stores::walk::{NamedItem, StoreWalk, item_label};
+use keyhole_terminal::console::Console;
+use keyhole_terminal::failure::Failure;
+use keyhole_terminal::value;
+use tonic::Code;
+use zeroize::Zeroizing;
+
+/// Arguments of `keyhole secret import`.
+#[derive(Debug, Args)]
+#[command(group(ArgGroup::new("store").required(true)))]
+pub struct SecretImportArgs {
+    /// Read this .env file, or - for standard input
+    #[arg(long, value_name = "FILE", group = "store")]
+    env_file: Option<PathBuf>,
+    /// Read this external store: vault, aws, kubernetes, sops, or a custom source
+    #[arg(long, value_name = "SOURCE", group = "store")]
+    from: Option<String>,
+    /// Settings of the external store, such as path=secret/shop
+    #[arg(value_name = "KEY=VALUE", conflicts_with = "env_file")]
+    settings: Vec<String>,
+    /// Add this prefix to each name
+    #[arg(long, value_name = "TEXT")]
+    prefix: Option<String>,
+    /// Treat $, # and backslashes in a .env file literally
+    #[arg(long, conflicts_with = "from")]
+    literal: bool,
+    /// Import the whole .env file as one JSON secret with this name
+    #[arg(long, value_name = "NAME", conflicts_with = "from")]
+    whole: Option<SecretName>,
+    /// Rotate existing secrets whose value differs
+    #[arg(long)]
+    force: bool,
+    /// Only show what would change
+    #[arg(long)]
+    dry_run: bool,
+    /// Add a label
+    #[arg(short, long = "label", value_name = "KEY[=VALUE]")]
+    label: Vec<Label>,
+}
+
+impl SecretImportArgs {
+    pub(super) async fn run(
+        self,
+        global: &GlobalOptions,
+        console: &mut Console,
+    ) -> Result<(), Failure> {
+        value::protect_process()?;
+        let section = SectionName::with_prefix(self.prefix.as_deref().unwrap_or_default())
+            .map_err(Failure::usage)?;
+        let request = v1::ApplySecretsRequest {
+            labels: labels::to_map(&self.label)?,
+            dry_run: self.dry_run,
+            ..Default::default()
+        };
+
+        let mut walk = StoreWalk::default();
+        let sources = SourcePaths::default().interactive();
+        let read = match &self.env_file {
+            Some(file) => self.read_file(file, &section, &mut walk),
+            None => self.read_store(&sources, &section, &mut walk).await,
+        };
+        let raw_errors = sources.take_stderr_lines();
+        let mut items = match read {
+            Err(failure) if !raw_errors.is_empty() => {
+                console.report(&failure, 1);
+                console.quote(&raw_errors);
+                return Err(Failure::reported());
+            }
+            read => read?,
+        };
+
+        let mut manager = ManagerClient::connect(global).await?;
+        // An older manager would commit the dry run.
+        if !manager.seal_recipient().await?.knows_origins {
+            return Err(Failure::new(
+                "this manager is older than 0.3, and cannot import; upgrade the managers",
+            ));
+        }
+        if self.from.as_deref() == Some("sops") {
+            let store = self.store(&section)?;
+            sops_names::add_old_names(&mut manager, &sources, &store, &mut items, &mut walk)
+                .await?;
+        }
+        items.retain(|item| !item.secrets.is_empty());
+        let accepted = self.check_items(&mut manager, items, &request, &mut walk).await?;
+        write_batches(&mut manager, &accepted, &request, &mut walk, console).await?;
+
+        walk.warnings.iter().for_each(|text| console.warn(text));
+        walk.problems.iter().for_each(|text| console.report(&Failure::new(text), 1));
+        if !walk.problems.is_empty() {
+            console.quote(&raw_errors);
+            return Err(Failure::reported());
+        }
+        if accepted.is_empty() {
+            return Err(Failure::new("nothing was imported, because no value was found"));
+        }
+        Ok(())
+    }
+
+    /// Returns the items that can be imported. The problems of the others go to `walk`.
+    async fn check_items(
+        &self,
+        manager: &mut ManagerClient,
+        items: Vec<NamedItem>,
+        request: &v1::ApplySecretsRequest,
+        walk: &mut StoreWalk,
+    ) -> Result<Vec<NamedItem>, Failure> {
+        let mut accepted = Vec::new();
+        for item in items {
+            match self.check_item(manager, &item, request).await {
+                Ok(()) => accepted.push(item),
+                Err(failure) if is_item_failure(&failure) => {
+                    walk.problems.push(failure.to_string())
+                }
+                Err(failure) => return Err(failure),
+            }
+        }
+        Ok(accepted)
+    }
+
+    /// Dry-runs a single item, so that a bad one does not block the others.
+    async fn check_item(
+        &self,
+        manager: &mut ManagerClient,
+        item: &NamedItem,
+        request: &v1::ApplySecretsRequest,
+    ) -> Result<(), Failure> {
+        let dry_run = v1::ApplySecretsRequest { dry_run: true, ..request.clone() };
+        let planned = apply(manager, item_values(item), dry_run).await?;
+        for ((name, _), planned) in item.secrets.iter().zip(planned) {
+            if planned.change == SecretChange::Rotated && !self.force {
+                let others = if item.secrets.len() > 1 {
+                    format!(", so {} was skipped", item_label(&item.name))
+                } else {
+                    String::new()
+                };
+                return Err(Failure::new(format!(
+                    "secret {name} already exists with a different value{others}; replace it with \
+                     --force"
+                )));
+            }
+        }
+        Ok(())
+    }
+
+    fn read_file(
+        &self,
+        path: &Path,
+        section: &SectionName,
+        walk: &mut StoreWalk,
+    ) -> Result<Vec<NamedItem>, Failure> {
+        let file = path.display();
+        let bytes = read_env_file(path)?;
+        let dialect = if self.literal { EnvDialect::Literal } else { EnvDialect::Import };
+        let variables = env_file::parse(&bytes, dialect)
+            .map_err(|error| Failure::new(format!("{file}, {error}")))?;
+
+        let mut values = Vec::new();
+        for variable @ EnvVariable { line, name, caveat, .. } in &variables {
+            let value = FieldValue::new(variable.value());
+            if let Some(caveat) = caveat {
+                walk.warnings.push(format!(
+                    "{file}, line {line}: {name} has {caveat}, so some .env parsers read it \
+                     differently from Keyhole"
+                ));
+            }
+            if value.as_slice().starts_with(b"ENC[AES256_GCM,") {
+                return Err(Failure::new(format!(
+                    "{file} is encrypted with SOPS; use --from sops path={file}"
+                )));
+            } else if value.as_slice().is_empty() && self.whole.is_none() {
+                let kept = if self.force { "; an existing secret keeps its value" } else { "" };
+                walk.warnings
+                    .push(format!("{file}, line {line}: {name} is empty and was skipped{kept}"));
+            } else {
+                values.push((name.to_string(), value));
+            }
+        }
+
+        if let Some(name) = &self.whole
+            && !values.is_empty()
+        {
+            values = vec![(name.to_string(), json_object(&values)?)];
+        }
+        let mut page = FetchedPage::default();
+        for (name, value) in values {
+            let fields = Some([(String::new(), value)].into());
+            page.items.push(FetchedItem { name, fields, ..Default::default() });
+        }
+        walk.process_page(section, page, &BTreeMap::new()).map_err(Failure::new)
+    }
+
+    fn store(&self, name: &SectionName) -> Result<StoreSection, Failure> {
+        let mut section = StoreSection::new(name.clone(), self.from.clone().unwrap_or_default());
+        for setting in &self.settings {
+            let Some((key, value)) = setting.split_once('=') else {
+                return Err(Failure::usage(
+                    "each setting of the external store must be KEY=VALUE, such as path=secret/shop",
+                ));
+            };
+            section.settings.insert(key.to_owned(), value.into());
+        }
+        Ok(section)
+    }
+
+    async fn read_store(
+        &self,
+        sources: &SourcePaths,
+        name: &SectionName,
+        walk: &mut StoreWalk,
+    ) -> Result<Vec<NamedItem>, Failure> {
+        let section = self.store(name)?;
+        let mut items = Vec::new();
+        while !walk.is_done {
+            walk.wait_if_throttled().await.map_err(Failure::new)?;
+            items.extend(
+                walk.next_page(sources, &section, BTreeMap::new()).await.map_err(Failure::new)?,
+            );
+        }
+        Ok(items)
+    }
+}
+
+fn read_env_file(path: &Path) -> Result<Zeroizing<Vec<u8>>, Failure> {
+    let file = path.display();
+    let mut bytes = Zeroizing::new(Vec::new());
+    let source = if path == Path::new("-") { Path::new("/dev/stdin") } else { path };
+    let len = std::fs::File::open(source)
+        .and_then(|reader| reader.take(MAX_FILE_BYTES as u64 + 1).read_to_end(&mut bytes))
+        .map_err(|error| Failure::new(format!("cannot read {file}: {error}")))?;
+    if len > MAX_FILE_BYTES {
+        return Err(Failure::new(format!(
+            "{file} is larger than {} MiB; split it",
+            MAX_FILE_BYTES >> 20
+        )));
+    }
+    Ok(bytes)
+}
+
+fn json_object(variables: &[(String, FieldValue)]) -> Result<FieldValue, Failure> {
+    let mut object = BTreeMap::new();
+    for (name, value) in variables {
+        object.insert(name, str::from_utf8(value.as_slice()).map_err(Failure::new)?);
+    }
+    serde_json::to_vec(&object).map(FieldValue::new).map_err(Failure::new)
+}
+
+/// Imports the items with as few commands as possible. Problems and warnings go to `walk`.
+async fn write_batches(
+    manager: &mut ManagerClient,
+    items: &[NamedItem],
+    request: &v1::ApplySecretsRequest,
+    walk: &mut StoreWalk,
+    console: &mut Console,
+) -> Result<(), Failure> {
+    let mut batches = Batches::new(items);
+    let mut rotations = 0;
+    while let Some(range) = batches.pop() {
+        let batch = &items[range.clone()];
+        match apply(manager, batch.iter().flat_map(item_values), request.clone()).await {
+            Ok(applied) => {
+                if applied.iter().any(|secret| secret.change == SecretChange::Rotated) {
+                    rotations += 1;
+                }
+                console.print(&render_applied(batch, &applied, request.dry_run))?;
+                walk.warnings.extend(applied.into_iter().flat_map(|done| done.secret.warnings));
+            }
+            Err(failure) if !is_item_failure(&failure) => return Err(failure),
+            Err(_) if batch.len() > 1 => batches.split(range),
+            Err(failure) => walk.problems.push(failure.to_string()),
+        }
+    }
+    if rotations > 1 {
+        walk.warnings.push(SPLIT_WARNING.to_owned());
+    }
+    Ok(())
+}
+
+fn render_applied(items: &[NamedItem], applied: &[AppliedSecret], is_dry_run: bool) -> String {
+    if is_dry_run {
+        let secrets = items.iter().flat_map(|item| &item.secrets).zip(applied);
+        return secrets.map(|((name, _), planned)| planned.preview(name.as_str())).collect();
+    }
+    let lines: String = applied.iter().map(|secret| format!("{secret}\n")).collect();
+    lines + &result_lines(&Vec::from_iter(applied.iter().map(|done| done.secret.clone())))
+}
+
+/// Whether other items may succeed after this failure.
+fn is_item_failure(failure: &Failure) -> bool {
+    matches!(failure.grpc_code(), None | Some(Code::FailedPrecondition | Code::InvalidArgument))
+}

@@ -1,0 +1,280 @@
+//! `--wait=read`: waits until nobody has an old version, and the tasks have stayed healthy with the new one.
+//!
+//! Invariant: a program that has exited has no old version either. So the evidence of health must be newer than
+//! the last old version.
+
+use std::collections::BTreeMap;
+use std::time::Duration;
+
+use keyhole_client::manager::ManagerClient;
+use keyhole_client::secrets::{self, rollouts};
+use keyhole_domain::{Verdict, rollback_command};
+use keyhole_proto::v1::{self, rollout_info::Phase};
+use keyhole_terminal::console::Console;
+use keyhole_terminal::failure::Failure;
+use tokio::time::{Instant, sleep};
+use tonic::{Code, Status};
+
+use super::{advice, readers};
+
+const POLL_INTERVAL: Duration = Duration::from_millis(500);
+/// How long the managers may be unavailable, as during an election.
+const MANAGER_TIMEOUT: Duration = Duration::from_secs(20);
+/// A short `--wait-timeout` must not fail only because the last program has to be watched for a moment.
+const GRACE_PERIOD: Duration = Duration::from_secs(3);
+/// How many lines of one kind an error has.
+const MAX_LINES: usize = 20;
+
+#[derive(Default)]
+struct PollResult {
+    /// Maps each task with an old version to the names of the affected secrets.
+    users: BTreeMap<String, Vec<String>>,
+    /// Whether any of them is known to have an old version. The others may be silent.
+    is_use_certain: bool,
+    /// The programs that have yet to be notified or watched.
+    unproven: Vec<String>,
+    /// The services whose health the cluster cannot judge.
+    unknown: Vec<String>,
+    /// The rollouts that are under way.
+    pending: Vec<String>,
+    failures: Vec<String>,
+    /// The previous version of each secret.
+    previous: Vec<(String, u64)>,
+    reload_advice: Vec<String>,
+    rollout_advice: Vec<String>,
+    warnings: Vec<String>,
+    /// What is printed on success.
+    evidence: Vec<String>,
+}
+
+pub(super) async fn run(
+    manager: &mut ManagerClient,
+    console: &mut Console,
+    changed: &[v1::SecretChanged],
+    started: Instant,
+    timeout: Option<Duration>,
+) -> Result<(), Failure> {
+    let mut last_response = Instant::now();
+    let mut clear_since = None;
+    loop {
+        let (statuses, polled_at, list) = match poll(manager, changed).await {
+            Ok(answers) => answers,
+            Err(status)
+                if is_transient(&status)
+                    && last_response.elapsed() < MANAGER_TIMEOUT
+                    && timeout.is_none_or(|limit| started.elapsed() < limit) =>
+            {
+                sleep(POLL_INTERVAL).await;
+                manager.reconnect().await;
+                continue;
+            }
+            Err(status) => {
+                let name = changed.first().map_or("SECRET", |secret| &secret.name);
+                let command = format!("secret status --wait=read {name}");
+                return Err(Failure::while_waiting("the change was saved", &command, &status));
+            }
+        };
+        last_response = Instant::now();
+
+        let mut result = PollResult::new(changed, statuses, &list.rollouts)?;
+        let is_clear = result.users.is_empty() && result.unproven.is_empty();
+        clear_since = is_clear.then(|| clear_since.unwrap_or(polled_at));
+        if clear_since.is_some_and(|since| polled_at - since < Duration::from_nanos(list.age)) {
+            result.pending.push("a node has not reported the health of its tasks yet".to_owned());
+        }
+
+        let grace = if result.users.is_empty() { GRACE_PERIOD } else { Duration::ZERO };
+        let timed_out =
+            timeout.is_some_and(|limit| started.elapsed() >= limit.saturating_add(grace));
+        match result.progress() {
+            Some(line) if result.failures.is_empty() && result.unknown.is_empty() && !timed_out => {
+                console.waiting(&line, started.elapsed())
+            }
+            _ => {
+                console.progress("");
+                return result.outcome(console);
+            }
+        }
+        sleep(POLL_INTERVAL).await;
+    }
+}
+
+/// Fetches each secret's status and then the rollouts. Also returns the instant between the two.
+async fn poll(
+    manager: &mut ManagerClient,
+    changed: &[v1::SecretChanged],
+) -> Result<(Vec<v1::SecretDelivery>, Instant, v1::RolloutList), Status> {
+    let mut statuses = Vec::new();
+    for secret in changed {
+        statuses.push(secrets::status(manager, &secret.id).await?);
+    }
+    Ok((statuses, Instant::now(), rollouts(manager, changed).await?.into_inner()))
+}
+
+fn is_transient(status: &Status) -> bool {
+    [Code::Unavailable, Code::Unknown, Code::Cancelled].contains(&status.code())
+}
+
+impl PollResult {
+    fn new(
+        changed: &[v1::SecretChanged],
+        statuses: Vec<v1::SecretDelivery>,
+        rollouts: &[v1::RolloutInfo],
+    ) -> Result<Self, Failure> {
+        let mut result = Self::default();
+        // The first of two commands for a certificate and its key cannot wait for a reload.
+        let (half_changed_pairs, others): (Vec<_>, Vec<_>) = rollouts.iter().partition(|rollout| {
+            changed.iter().any(|secret| rollout.changed_half.as_ref() == Some(&secret.id))
+        });
+        for (secret, mut status) in changed.iter().zip(statuses) {
+            status.tasks.retain(|task| {
+                half_changed_pairs.iter().all(|rollout| rollout.service != task.service)
+            });
+            result.add_secret(secret, &status)?;
+        }
+        for rollout in half_changed_pairs {
+            result.warnings.push(format!(
+                "{}; the file was delivered, but no program was notified",
+                describe_rollout(rollout)
+            ));
+        }
+        for rollout in others {
+            result.add_rollout(rollout);
+        }
+        result.warnings.retain(|text| changed.iter().all(|secret| !secret.warnings.contains(text)));
+        Ok(result)
+    }
+
+    fn add_secret(
+        &mut self,
+        changed: &v1::SecretChanged,
+        status: &v1::SecretDelivery,
+    ) -> Result<(), Failure> {
+        let name = &changed.name;
+        if status.current != changed.version {
+            return Err(Failure::new(format!(
+                "{name} was changed again during the wait, and is now at version {}; see 'keyhole \
+                 secret status {name}'",
+                status.current
+            )));
+        }
+        let prefixed = |texts: Vec<String>| texts.into_iter().map(|text| format!("{name}: {text}"));
+        for user in readers::users(status) {
+            self.users.entry(user).or_default().push(name.clone());
+        }
+        self.is_use_certain |=
+            status.tasks.iter().any(|file| readers::uses_old(file) == Verdict::Yes);
+        self.evidence.extend(prefixed(vec![readers::evidence(status)]));
+        self.evidence.extend(prefixed(readers::idle_holders(status)));
+        self.unproven.extend(prefixed(unproven(status)));
+        // `Phase::Unknown` covers only running tasks, and a manager of 0.4 never answers it.
+        if let Some(exit) = status.ends.iter().find(|exit| !exit.is_in_rollout) {
+            self.unknown.push(format!(
+                "{name}: a program of {} has exited, and its node or the cluster level is too old \
+                 to judge that",
+                exit.service
+            ));
+        }
+        if status.previous != 0 {
+            self.previous.push((name.clone(), status.previous));
+        }
+        if self.reload_advice.is_empty() {
+            self.reload_advice = advice::lines(status);
+        }
+        Ok(())
+    }
+
+    fn add_rollout(&mut self, rollout: &v1::RolloutInfo) {
+        self.warnings
+            .extend(rollout.notes.iter().map(|note| format!("{}: {note}", rollout.service)));
+        match rollout.phase() {
+            Phase::Idle => {}
+            Phase::Healthy if rollout.summary.is_none() => {}
+            Phase::Healthy => self.evidence.push(describe_rollout(rollout)),
+            Phase::Waiting => self.pending.push(describe_rollout(rollout)),
+            Phase::Unknown => self.unknown.push(describe_rollout(rollout)),
+            Phase::Failed | Phase::Held => self.failures.push(describe_rollout(rollout)),
+        }
+        for line in &rollout.advice {
+            if !self.rollout_advice.contains(line) {
+                self.rollout_advice.push(line.clone());
+            }
+        }
+    }
+
+    /// What is still awaited. `None` if nothing is.
+    fn progress(&self) -> Option<String> {
+        if let Some(rollout) = self.pending.first() {
+            return Some(rollout.clone());
+        }
+        let awaited: Vec<&String> = self.users.keys().chain(&self.unproven).collect();
+        Some(format!("{} left, such as {}", awaited.len(), awaited.first()?))
+    }
+
+    fn outcome(self, console: &mut Console) -> Result<(), Failure> {
+        self.warnings.iter().take(MAX_LINES).for_each(|warning| console.warn(warning));
+        let mut rollback_advice = self.rollout_advice;
+        if rollback_advice.is_empty() && !self.previous.is_empty() {
+            rollback_advice.push(format!("to roll back: {}", rollback_command(&self.previous)));
+        }
+        let users: Vec<String> = self
+            .users
+            .iter()
+            .map(|(user, names)| format!("{}: {user}", names.join(", ")))
+            .collect();
+        let (reason, lines, advice) = if !self.failures.is_empty() {
+            ("it does not work", self.failures, rollback_advice)
+        } else if !self.unknown.is_empty() {
+            ("its outcome is unknown", [self.unknown, users].concat(), rollback_advice)
+        } else if !users.is_empty() && !self.is_use_certain {
+            let advice = vec!["to find the cause: keyhole status".to_owned()];
+            ("old versions may still be in use", [self.pending, users].concat(), advice)
+        } else if !users.is_empty() {
+            let advice = if self.pending.is_empty() {
+                self.reload_advice
+            } else {
+                [self.reload_advice, rollback_advice].concat()
+            };
+            ("old versions are still in use", [self.pending, users].concat(), advice)
+        } else if !self.pending.is_empty() || !self.unproven.is_empty() {
+            ("its outcome is unknown", [self.pending, self.unproven].concat(), rollback_advice)
+        } else {
+            self.evidence.iter().for_each(|line| console.note(line));
+            return Ok(());
+        };
+        Err(Failure::new(format!("the change was saved, but {reason}"))
+            .with_details(truncate_lines(lines))
+            .with_details(truncate_lines(advice)))
+    }
+}
+
+/// The tasks that are still watched for a crash, and the nodes that could not report one.
+fn unproven(secret: &v1::SecretDelivery) -> Vec<String> {
+    let mut lines = Vec::new();
+    for task in &secret.tasks {
+        if task.reads.as_ref().is_some_and(|reads| reads.trial() == v1::Trial::OfOldProcess) {
+            let v1::TaskDelivery { service, hostname, .. } = task;
+            lines
+                .push(format!("{service} on {hostname}, which is still being watched for a crash"));
+        }
+    }
+    for node in &secret.silent {
+        lines.push(format!("{node}, which has not reported why a task exited"));
+    }
+    lines
+}
+
+pub(super) fn describe_rollout(rollout: &v1::RolloutInfo) -> String {
+    match &rollout.summary {
+        Some(summary) => format!("{}: {summary}", rollout.service),
+        None => "a service outside your scope is not known to be healthy".to_owned(),
+    }
+}
+
+fn truncate_lines(mut lines: Vec<String>) -> Vec<String> {
+    if let Some(more @ 1..) = lines.len().checked_sub(MAX_LINES) {
+        lines.truncate(MAX_LINES);
+        lines.push(format!("and {more} more"));
+    }
+    lines
+}

@@ -1,0 +1,95 @@
+//! `keyhole secret rm`: removes secrets that no service uses any more.
+
+use clap::Args;
+use keyhole_client::manager::{ManagerClient, object_request};
+use keyhole_client::options::global::GlobalOptions;
+use keyhole_client::secrets::{lost_rollback_warning, remove};
+use keyhole_proto::v1;
+use keyhole_terminal::console::{Console, for_each};
+use keyhole_terminal::failure::Failure;
+use tonic::Code;
+
+use super::remedy::suggest_secrets;
+
+/// The most commands that an error lists.
+const MAX_COMMANDS: usize = 10;
+
+/// Arguments of `keyhole secret rm`.
+#[derive(Debug, Args)]
+pub struct SecretRmArgs {
+    /// Names or ids; the first 12 characters of an id are enough
+    #[arg(required = true, value_name = "SECRET")]
+    secrets: Vec<String>,
+}
+
+impl SecretRmArgs {
+    pub(super) async fn run(
+        self,
+        global: &GlobalOptions,
+        console: &mut Console,
+    ) -> Result<(), Failure> {
+        let mut manager = ManagerClient::connect(global).await?;
+        let remove = async |console: &mut Console, name: &str| {
+            let removed = match remove(&mut manager, name).await {
+                Ok(removed) => removed,
+                Err(failure) => return Err(add_remedy(failure, &mut manager, name).await),
+            };
+            if let Some(warning) = lost_rollback_warning(&removed) {
+                console.warn(&warning);
+            }
+            removed.warnings.iter().for_each(|warning| console.warn(warning));
+            console.line(&removed.name)
+        };
+        let (_, outcome) = for_each(console, &self.secrets, remove).await;
+        outcome
+    }
+}
+
+/// Adds the commands that revoke a secret that is still in use.
+async fn add_remedy(failure: Failure, manager: &mut ManagerClient, secret: &str) -> Failure {
+    if failure.grpc_code() != Some(Code::FailedPrecondition) {
+        return suggest_secrets(failure);
+    }
+    let Ok(found) = manager.api.inspect_secret(object_request(secret)).await else {
+        return failure;
+    };
+    let Ok(list) = manager.api.list_services(v1::ListRequest {}).await else { return failure };
+    let v1::SecretInfo { name, mut templates, .. } = found.into_inner();
+    let services = list.into_inner().services;
+    // A field is rendered like a template, but is removed with its last grant.
+    let specs = services.iter().flat_map(|service| service.spec.iter().chain(&service.previous));
+    for grant in specs.flat_map(|spec| &spec.grants).filter(|grant| grant.field.is_some()) {
+        templates.retain(|template| *template != grant.secret_name);
+    }
+    let mut lines: Vec<_> =
+        services.iter().filter_map(|service| release_command(service, &name)).collect();
+    lines.sort();
+    lines.extend(templates.iter().map(|template| format!("keyhole secret rm {template}")));
+    if lines.len() > MAX_COMMANDS {
+        lines.truncate(MAX_COMMANDS);
+        lines.push(format!("to list the others: keyhole secret access {name}"));
+    }
+    if !lines.is_empty() {
+        lines.push("Running tasks lose a file as soon as its grant is removed.".to_owned());
+    }
+    failure.with_details(lines)
+}
+
+/// The next command that frees a secret from a service. `None` if the service does not hold it.
+fn release_command(service: &v1::ServiceInfo, secret: &str) -> Option<String> {
+    let name = &service.name;
+    let is_granted = service
+        .spec
+        .iter()
+        .flat_map(|spec| &spec.grants)
+        .any(|grant| grant.secret_name == secret || grant.field_source == secret);
+    if is_granted {
+        return Some(format!("keyhole service update --secret-rm {secret} {name}"));
+    }
+    // The manager clears the plain grants of a previous spec by itself.
+    let is_kept = service.previous.iter().flat_map(|spec| &spec.grants).any(|grant| {
+        (grant.secret_name == secret && grant.pinned != 0) || grant.field_source == secret
+    });
+    // Any update discards the previous spec, and a label changes nothing for the tasks.
+    is_kept.then(|| format!("keyhole service update --label-add updated=true {name}"))
+}

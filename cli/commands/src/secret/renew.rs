@@ -1,0 +1,437 @@
+//! `keyhole secret rotate NAME`: requests a new credential from the secret's source, and waits until
+//! the old one has been revoked.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::time::Duration;
+
+use keyhole_client::manager::ManagerClient;
+use keyhole_client::secrets::{self, rollouts};
+use keyhole_domain::rollback_command;
+use keyhole_proto::v1::{self, rollout_info::Phase};
+use keyhole_terminal::console::Console;
+use keyhole_terminal::failure::Failure;
+use keyhole_terminal::render::pluralize;
+use keyhole_terminal::text::time;
+use tokio::time::{Instant, sleep};
+use tonic::Code;
+
+use super::delivery::WaitOptions;
+use super::read_wait::describe_rollout;
+use super::{readers, remedy};
+
+const POLL_INTERVAL: Duration = Duration::from_millis(200);
+/// The interval between requests that make the managers poll the nodes.
+const NODE_POLL_INTERVAL: Duration = Duration::from_secs(1);
+/// How long connected nodes may take to confirm a new version.
+const DELIVERY_TIMEOUT: Duration = Duration::from_secs(3);
+/// How long to wait before believing that a source is paused. A rotator reports twice in this time.
+const PAUSE_TIMEOUT: Duration = Duration::from_secs(10);
+/// A running rotator starts the rotation within this time.
+const START_TIMEOUT: Duration = Duration::from_secs(15);
+/// How long a problem is withheld if it appears while the services' health is still being monitored.
+/// The rotator's backoff keeps it listed for up to 30 seconds after the monitoring.
+const HEALTH_WARNING_DELAY: Duration = Duration::from_secs(90);
+
+/// Requests new credentials for these secrets. `revoke_immediately` applies to the old ones.
+pub(super) async fn run(
+    names: Vec<String>,
+    revoke_immediately: bool,
+    wait: &WaitOptions,
+    manager: &mut ManagerClient,
+    console: &mut Console,
+) -> Result<(), Failure> {
+    let with_canary = secrets_with_canary(manager, &names).await;
+    let request = v1::AskRotationRequest { secrets: names.clone(), now: revoke_immediately };
+    let requested =
+        manager.api.ask_rotation(request).await.map_err(|status| match status.code() {
+            // If the secret has no source, the file argument is missing. Managers before 0.2 do not
+            // support sources.
+            Code::FailedPrecondition | Code::Unimplemented if !revoke_immediately => {
+                // Only a manager that has found the secret confirms that the argument is a name.
+                let name = match names.as_slice() {
+                    [name] if status.code() == Code::FailedPrecondition => name.as_str(),
+                    _ => "NAME",
+                };
+                Failure::usage(remedy::FILE_REQUIRED)
+                    .with_details(status.message().lines().map(str::to_owned))
+                    .with_details(remedy::value_commands("rotate", name))
+            }
+            _ => Failure::from(status),
+        })?;
+    let requested = requested.into_inner().rotations;
+    for name in with_canary {
+        console.warn(&format!("the new credential aborts the canary of {name}"));
+    }
+
+    if wait.is_disabled() {
+        return Ok(());
+    }
+    watch_rotations(requested, revoke_immediately, wait.timeout(), manager, console).await
+}
+
+/// Returns the names of those secrets that have a canary version.
+async fn secrets_with_canary(manager: &mut ManagerClient, names: &[String]) -> Vec<String> {
+    let mut with_canary = Vec::new();
+    for name in names {
+        // The request itself reports a secret that does not exist.
+        let Ok(status) = secrets::status(manager, name).await else { continue };
+        if status.trial.is_some() {
+            with_canary.push(status.name);
+        }
+    }
+    with_canary
+}
+
+async fn watch_rotations(
+    requested: Vec<v1::RotationInfo>,
+    revoke_immediately: bool,
+    timeout: Option<Duration>,
+    manager: &mut ManagerClient,
+    console: &mut Console,
+) -> Result<(), Failure> {
+    let mut watches: BTreeMap<String, RotationWatch> = requested
+        .into_iter()
+        .map(|rotation| (rotation.secret.clone(), RotationWatch::new(rotation, revoke_immediately)))
+        .collect();
+    while !watches.is_empty() {
+        let rotations =
+            manager.api.list_rotations(v1::ListRequest {}).await?.into_inner().rotations;
+        let by_secret: BTreeMap<_, _> =
+            rotations.iter().map(|rotation| (&rotation.secret, rotation)).collect();
+        let mut finished = Vec::new();
+        for (id, watch) in &mut watches {
+            let Some(rotation) = by_secret.get(id) else {
+                return Err(Failure::new(format!("secret {} was removed", watch.name)));
+            };
+            let is_finished = watch.report_progress(rotation, manager, console).await?;
+            if is_finished {
+                finished.push(id.clone());
+            }
+        }
+        watches.retain(|id, _| !finished.contains(id));
+
+        if let Some(limit) = timeout
+            && watches.values().any(|watch| watch.started.elapsed() >= limit)
+        {
+            for watch in watches.values().filter(|watch| watch.withheld_since.is_some()) {
+                console.warn(&format!("{}: {}", watch.name, watch.last_problem));
+            }
+            let unfinished: Vec<&str> = watches.values().map(|watch| watch.name.as_str()).collect();
+            return Err(Failure::new(format!(
+                "gave up after {} waiting for {}; the rotation continues: see 'keyhole status'",
+                humantime::format_duration(limit),
+                unfinished.join(", ")
+            )));
+        }
+        sleep(POLL_INTERVAL).await;
+    }
+    Ok(())
+}
+
+/// Tracks what has been reported about one secret's rotation.
+struct RotationWatch {
+    name: String,
+    revoke_immediately: bool,
+    started: Instant,
+    last_node_poll: Instant,
+    /// The run before the request.
+    run: String,
+    /// The ids of the old credentials that were valid at the last poll, by version.
+    old: BTreeMap<u64, String>,
+    /// The newest version with a credential before the request.
+    previous_version: u64,
+    new_version: Option<u64>,
+    last_problem: String,
+    /// Since when `last_problem` has been withheld.
+    withheld_since: Option<Instant>,
+    warned_no_rotator: bool,
+    restart_warnings: BTreeSet<String>,
+    /// Programs that still had the old version when `--now` revoked it.
+    locked_out: Vec<String>,
+}
+
+impl RotationWatch {
+    fn new(before: v1::RotationInfo, revoke_immediately: bool) -> Self {
+        let old = before.credentials.iter().filter(|credential| credential.ended_at == 0);
+        Self {
+            previous_version: before
+                .credentials
+                .iter()
+                .map(|credential| credential.version)
+                .max()
+                .unwrap_or(0),
+            old: old.map(|credential| (credential.version, credential.id.clone())).collect(),
+            name: before.name,
+            run: before.run,
+            started: Instant::now(),
+            last_node_poll: Instant::now(),
+            revoke_immediately,
+            new_version: None,
+            last_problem: String::new(),
+            withheld_since: None,
+            warned_no_rotator: false,
+            restart_warnings: BTreeSet::new(),
+            locked_out: Vec::new(),
+        }
+    }
+
+    /// Prints what has happened since the last poll. Returns whether the rotation is complete.
+    async fn report_progress(
+        &mut self,
+        rotation: &v1::RotationInfo,
+        manager: &mut ManagerClient,
+        console: &mut Console,
+    ) -> Result<bool, Failure> {
+        if self.new_version.is_none()
+            && let Some(newest) =
+                rotation.credentials.iter().max_by_key(|credential| credential.version)
+            && newest.version > self.previous_version
+        {
+            let status = wait_for_delivery(manager, &rotation.secret, newest.version).await?;
+            console.line(&delivery_line(&self.name, newest, &status))?;
+            self.new_version = Some(newest.version);
+            if self.revoke_immediately {
+                self.locked_out = readers::users(&status);
+            }
+        }
+        self.report_revocations(rotation, console)?;
+        self.report_problem(rotation, manager, console).await?;
+
+        if self.new_version.is_some() && self.old.keys().all(|version| *version == rotation.current)
+        {
+            return Ok(true);
+        }
+
+        if self.last_node_poll.elapsed() < NODE_POLL_INTERVAL {
+            return Ok(false);
+        }
+        self.last_node_poll = Instant::now();
+        self.check_stalled(rotation, manager, console).await
+    }
+
+    fn report_revocations(
+        &mut self,
+        rotation: &v1::RotationInfo,
+        console: &mut Console,
+    ) -> Result<(), Failure> {
+        let name = &self.name;
+        let revoked: Vec<u64> =
+            self.old.keys().copied().filter(|version| !is_valid(rotation, *version)).collect();
+        for version in revoked {
+            let id = self.old.remove(&version).unwrap_or_default();
+            let elapsed = Duration::from_secs(self.started.elapsed().as_secs().max(1));
+            let elapsed = humantime::format_duration(elapsed);
+            let stored =
+                rotation.credentials.iter().find(|credential| credential.version == version);
+            let warnings = stored.map_or(&[][..], |credential| &credential.warnings);
+            let reason = match (self.revoke_immediately, warnings.is_empty()) {
+                (true, _) => "",
+                (false, true) => ": no longer in use",
+                (false, false) => ": no longer used to log in",
+            };
+            console.line(&format!(
+                "{name}: version {version} ({id}) revoked after {elapsed}{reason}"
+            ))?;
+            for text in warnings {
+                console.warn(&format!("{name}: version {version} ({id}): {text}"));
+            }
+            for user in std::mem::take(&mut self.locked_out) {
+                console.warn(&format!(
+                    "{name}: {user}, and may have lost its login: reload or restart it"
+                ));
+            }
+        }
+        Ok(())
+    }
+
+    async fn report_problem(
+        &mut self,
+        rotation: &v1::RotationInfo,
+        manager: &mut ManagerClient,
+        console: &mut Console,
+    ) -> Result<(), Failure> {
+        let name = &self.name;
+        if rotation.problem != self.last_problem {
+            self.last_problem.clone_from(&rotation.problem);
+            self.withheld_since = None;
+            if self.last_problem.is_empty() {
+                return Ok(());
+            }
+            let mut users = Vec::new();
+            if self.new_version.is_some() {
+                // The tasks may be outside the rotator's scope but inside the operator's.
+                let status = secrets::status(manager, &rotation.secret).await?;
+                users = readers::users(&status);
+                // The rotator reports every postponed revocation, even this routine one.
+                if users.is_empty()
+                    && !self.revoke_immediately
+                    && is_rolling_out(manager, rotation).await?
+                {
+                    self.withheld_since = Some(Instant::now());
+                    console.hint(&format!(
+                        "{name}: checking the services' health before revoking the old credential"
+                    ));
+                    return Ok(());
+                }
+            }
+            console.warn(&format!("{name}: {}", self.last_problem));
+            for user in users {
+                console.warn(&format!("{name}: {user}"));
+            }
+        } else if self.withheld_since.is_some_and(|since| since.elapsed() > HEALTH_WARNING_DELAY) {
+            self.withheld_since = None;
+            console.warn(&format!("{name}: {}", self.last_problem));
+        } else if self.new_version.is_none()
+            && rotation.run == self.run
+            && self.started.elapsed() > START_TIMEOUT
+            && !self.warned_no_rotator
+        {
+            self.warned_no_rotator = true;
+            console.warn(&format!(
+                "{name}: the rotation has not started; check that 'keyhole rotator run' is \
+                 running, and that its configuration lists this secret"
+            ));
+        }
+        Ok(())
+    }
+
+    /// Returns an error if a failed rollout keeps the old credential from being revoked, and warns
+    /// once of each task that cannot be restarted.
+    async fn check_rollouts(
+        &mut self,
+        rotation: &v1::RotationInfo,
+        manager: &mut ManagerClient,
+        console: &mut Console,
+    ) -> Result<(), Failure> {
+        let name = &self.name;
+        // Before delivery, a failed rollout blocks the rotation only if it keeps the other role busy.
+        let is_other_role_busy = self.old.len() > 1 && !rotation.problem.is_empty();
+        if !self.revoke_immediately && (self.new_version.is_some() || is_other_role_busy) {
+            let secret = v1::SecretChanged { id: rotation.secret.clone(), ..Default::default() };
+            let secret_rollouts = rollouts(manager, &[secret]).await?.into_inner().rollouts;
+            for rollout in &secret_rollouts {
+                if let Some(warning) = &rollout.restart_warning
+                    && self.restart_warnings.insert(warning.clone())
+                {
+                    console.warn(&format!("{}: {warning}", rollout.service));
+                }
+            }
+            for rollout in secret_rollouts {
+                let verdict = match rollout.phase() {
+                    Phase::Failed => "does not work",
+                    Phase::Unknown => "is not known to work",
+                    _ => continue,
+                };
+                let reason = format!(
+                    "version {} of {name} {verdict}, so the old credential stays valid",
+                    rotation.current
+                );
+                return Err(Failure::new(reason)
+                    .with_details([describe_rollout(&rollout)])
+                    .with_details(rollout.advice));
+            }
+        }
+        Ok(())
+    }
+
+    /// Checks whether further waiting is pointless. Fails if the rotation is blocked, and returns
+    /// true if only a login with the new credential is outstanding.
+    async fn check_stalled(
+        &mut self,
+        rotation: &v1::RotationInfo,
+        manager: &mut ManagerClient,
+        console: &mut Console,
+    ) -> Result<bool, Failure> {
+        self.check_rollouts(rotation, manager, console).await?;
+
+        let name = &self.name;
+        let rotator = secrets::status(manager, &rotation.secret).await?.rotator.unwrap_or_default();
+        // The rotator's last report may be from before `up`.
+        if rotator.is_paused && self.new_version.is_none() && self.started.elapsed() > PAUSE_TIMEOUT
+        {
+            return Err(Failure::new(format!(
+                "the database of {name} is not running; the rotation will start after 'keyhole \
+                 docker compose up -d'"
+            )));
+        }
+
+        let unproven =
+            rotator.unproven.filter(|unproven| Some(unproven.version) == self.new_version);
+        let (Some(unproven), Some(old)) = (unproven, self.old.keys().next_back()) else {
+            return Ok(false);
+        };
+        console.warn(&format!(
+            "{name}: a program has read version {}, but no login with it was seen; very short logins can be missed",
+            unproven.version
+        ));
+        console.note(&format!(
+            "Version {old} stays valid until such a login or the next rotation, and at most until {} UTC.",
+            time::rfc3339(unproven.until)[.."2026-01-02T15:04".len()].replace('T', " ")
+        ));
+        console.note(
+            "Check that the application works: its user name changes together with its password.",
+        );
+        console.note(&format!("To roll back: {}", rollback_command(&[(name, old)])));
+        Ok(true)
+    }
+}
+
+/// Whether the health of a service with the current version is still undecided.
+async fn is_rolling_out(
+    manager: &mut ManagerClient,
+    rotation: &v1::RotationInfo,
+) -> Result<bool, Failure> {
+    let secret = v1::SecretChanged { id: rotation.secret.clone(), ..Default::default() };
+    let list = rollouts(manager, &[secret]).await?.into_inner();
+    Ok(list.rollouts.iter().any(|rollout| rollout.phase() == Phase::Waiting))
+}
+
+/// Whether the credential of this version has not been revoked.
+/// A version that is no longer stored has been revoked too.
+fn is_valid(rotation: &v1::RotationInfo, version: u64) -> bool {
+    rotation
+        .credentials
+        .iter()
+        .any(|credential| credential.version == version && credential.ended_at == 0)
+}
+
+fn delivery_line(name: &str, new: &v1::CredentialInfo, status: &v1::SecretDelivery) -> String {
+    let v1::CredentialInfo { version, id, .. } = new;
+    let (confirmed, others): (Vec<_>, Vec<_>) =
+        status.tasks.iter().partition(|task| task.connected && task.version == *version);
+    let tasks: BTreeSet<&str> = confirmed.iter().map(|task| task.task.as_str()).collect();
+    let nodes: BTreeSet<&str> = confirmed.iter().map(|task| task.node.as_str()).collect();
+    let tasks = pluralize(tasks.len(), "task");
+    let nodes = pluralize(nodes.len(), "node");
+    let pending: BTreeSet<&str> = others
+        .iter()
+        .filter(|task| task.entitled == *version)
+        .map(|task| task.hostname.as_str())
+        .collect();
+    let hosts = Vec::from_iter(pending).join(", ");
+    let pending = if hosts.is_empty() { String::new() } else { format!("; not yet to {hosts}") };
+    format!(
+        "{name}: version {version} ({id}) created, tested, and delivered to {tasks} on \
+         {nodes}{pending}"
+    )
+}
+
+/// The status of a secret, as soon as the connected nodes have confirmed this version.
+async fn wait_for_delivery(
+    manager: &mut ManagerClient,
+    secret: &str,
+    version: u64,
+) -> Result<v1::SecretDelivery, Failure> {
+    let began = Instant::now();
+    loop {
+        let status = secrets::status(manager, secret).await?;
+        let is_pending = status
+            .tasks
+            .iter()
+            .any(|task| task.connected && task.entitled == version && task.version != version);
+        if !is_pending || began.elapsed() > DELIVERY_TIMEOUT {
+            return Ok(status);
+        }
+        sleep(POLL_INTERVAL).await;
+    }
+}

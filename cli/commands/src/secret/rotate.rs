@@ -1,0 +1,121 @@
+//! `keyhole secret rotate`: replaces the value of one secret, or of several secrets in one step.
+
+use clap::Args;
+use keyhole_client::manager::{ManagerClient, object_request};
+use keyhole_client::options::global::GlobalOptions;
+use keyhole_client::seal::SealPurpose;
+use keyhole_client::secrets;
+use keyhole_proto::v1;
+use keyhole_terminal::console::Console;
+use keyhole_terminal::failure::Failure;
+use keyhole_terminal::prompt::send_confirmed;
+use keyhole_terminal::value::{self, ValueOptions};
+
+use super::canary::CanaryOptions;
+use super::delivery::WaitOptions;
+use super::{renew, values};
+
+/// Arguments of `keyhole secret rotate`.
+#[derive(Debug, Args)]
+pub struct SecretRotateArgs {
+    /// A secret and its file (- for standard input), or NAME=FILE for several; without a file, the
+    /// secret's rotator creates a new value
+    #[arg(required = true, value_name = "NAME FILE|- or NAME=FILE or NAME")]
+    what: Vec<String>,
+    /// Revoke the old credential immediately, even if it is in use; only for secrets with a rotator
+    #[arg(long, conflicts_with = "generate")]
+    now: bool,
+    /// Accept an expired certificate, or one that does not match its key
+    #[arg(long)]
+    force: bool,
+    #[command(flatten)]
+    value: ValueOptions,
+    #[command(flatten)]
+    expiry: values::ExpiryOption,
+    #[command(flatten)]
+    canary: CanaryOptions,
+    #[command(flatten)]
+    wait: WaitOptions,
+}
+
+impl SecretRotateArgs {
+    /// Whether this is `NAME FILE`, and nothing follows the request.
+    pub(super) fn is_one_shot(&self) -> bool {
+        matches!(self.what.as_slice(), [name, _] if !name.contains('='))
+            && !self.now
+            && !self.canary.is_enabled()
+            && !self.wait.is_enabled()
+    }
+
+    pub(super) async fn run(
+        self,
+        global: &GlobalOptions,
+        console: &mut Console,
+    ) -> Result<(), Failure> {
+        value::protect_process()?;
+        let has_no_file = matches!(self.what.as_slice(), [name] if !name.contains('='));
+        let rotates_at_source = self.now || (has_no_file && !self.value.generate);
+        if rotates_at_source {
+            if self.canary.is_enabled() {
+                return Err(Failure::usage(
+                    "--canary needs a file with the new value; a rotator tests its credentials itself",
+                ));
+            }
+            let mut manager = ManagerClient::connect(global).await?;
+            return renew::run(self.what, self.now, &self.wait, &mut manager, console).await;
+        }
+
+        let expires_at = self.expiry.expires_at(console)?;
+        let items = values::parse_sources(&self.what, self.value)?;
+        let values = values::read("rotate", items, self.value, console)?;
+
+        let mut manager = ManagerClient::connect(global).await?;
+        if self.value.generate {
+            reject_if_rotator_managed(&mut manager, &self.what[0]).await?;
+        }
+        let trial = self.canary.request(&mut manager).await?;
+        let items = secrets::seal(&manager.seal_recipient().await?, SealPurpose::Rotate, values)?;
+        let explain_refusal = secrets::refusal_for(&items);
+        let request = v1::RotateSecretsRequest {
+            items,
+            trial,
+            expires_at,
+            force: self.force,
+            allow_empty: self.value.allow_empty,
+            ask: false,
+        };
+        let changed = send_confirmed(console, self.force, async |ask| {
+            let request = v1::RotateSecretsRequest { ask, ..request.clone() };
+            Ok(manager.api.rotate_secrets(request).await.map_err(&explain_refusal)?.into_inner())
+        })
+        .await?;
+
+        if self.canary.is_enabled() {
+            self.expiry.print_warnings(console, &changed.secrets);
+            return self.canary.run(global, manager, &changed.secrets, &self.wait, console).await;
+        }
+        for secret in &changed.secrets {
+            console.line(&format!("{}: version {}", secret.name, secret.version))?;
+        }
+        console.print(&secrets::result_lines(&changed.secrets))?;
+        self.expiry.print_warnings(console, &changed.secrets);
+        self.wait.run(&mut manager, console, &changed.secrets).await
+    }
+}
+
+/// Returns an error if a rotator creates this secret's values. Such a value is a credential of
+/// another system, such as a database, which would not accept one that is generated here.
+async fn reject_if_rotator_managed(
+    manager: &mut ManagerClient,
+    secret: &str,
+) -> Result<(), Failure> {
+    let v1::SecretInfo { id, name, .. } =
+        manager.api.inspect_secret(object_request(secret)).await?.into_inner();
+    let rotations = manager.api.list_rotations(v1::ListRequest {}).await?.into_inner().rotations;
+    if rotations.iter().any(|rotation| rotation.secret == id) {
+        return Err(Failure::new(format!(
+            "a rotator creates the values of {name}: leave out --generate"
+        )));
+    }
+    Ok(())
+}

@@ -1,0 +1,352 @@
+//! `keyhole service create`, `update` and `rollback`.
+
+use std::collections::BTreeMap;
+
+use clap::Args;
+use keyhole_client::manager::{ManagerClient, failure_about, object_request};
+use keyhole_client::options::global::GlobalOptions;
+use keyhole_client::options::labels::{self, Label};
+use keyhole_client::options::update::{UPDATE_OPTIONS, UpdateOptions};
+use keyhole_domain::{GrantSpec, OnRotate, OnRotateError, PodPattern, min_level};
+use keyhole_proto::v1;
+use keyhole_terminal::console::Console;
+use keyhole_terminal::failure::Failure;
+
+use super::{parse_constraints, parse_grants};
+use crate::secret::{WaitOptions, remedy};
+
+const SPEC_HELP: &str = "NAME, or source=,target=,uid=,gid=,mode=[,field=,version=N,reads=]";
+
+/// Options that scripts for Docker have. They are about starting containers, so they change nothing
+/// here.
+#[derive(Debug, Args)]
+struct DockerOptions {
+    #[arg(short, long, hide = true, num_args = 0..=1, require_equals = true, default_missing_value = "true")]
+    detach: Option<bool>,
+    #[arg(short, long, hide = true)]
+    quiet: bool,
+    #[arg(long, hide = true)]
+    force: bool,
+    #[arg(long, hide = true)]
+    with_registry_auth: bool,
+}
+
+/// Arguments of `keyhole service create`.
+#[derive(Debug, Args)]
+pub struct ServiceCreateArgs {
+    /// Name of the service; --name does the same
+    #[arg(required_unless_present = "name", conflicts_with = "name")]
+    service: Option<String>,
+    /// Name of the service, in Docker's syntax
+    #[arg(long)]
+    name: Option<String>,
+    /// Grant a secret: NAME, or source=,target=,uid=,gid=,mode=[,field=,version=N,reads=]
+    #[arg(long, value_name = "SPEC", long_help = format!("Grant a secret: {SPEC_HELP}\n\n\
+        target is a path below /run/secrets (default: the source's name);\n\
+        uid and gid are numbers (default: 0);\n\
+        mode is octal (default: 0444); version pins the grant to one version;\n\
+        reads says how programs use the file: once (the default), ignore-forks or each-use"))]
+    secret: Vec<String>,
+    /// Allow only nodes with this node.id, node.hostname or node.labels.KEY (== or !=)
+    #[arg(long, value_name = "EXPR")]
+    constraint: Vec<String>,
+    /// Allow only the pods of this service account; * is a wildcard
+    #[arg(long, value_name = "NAMESPACE/ACCOUNT")]
+    pods: Vec<PodPattern>,
+    /// Add a label
+    #[arg(short, long = "label", value_name = "KEY[=VALUE]")]
+    label: Vec<Label>,
+    /// Notify programs of new versions: signal:HUP, reload for units, or restart
+    #[arg(long, value_name = "HOW", value_parser = on_rotate)]
+    on_rotate: Option<OnRotateChoice>,
+    #[command(flatten)]
+    update: UpdateOptions,
+    #[command(flatten)]
+    _docker: DockerOptions,
+}
+
+/// Arguments of `keyhole service update`.
+#[derive(Debug, Args)]
+pub struct ServiceUpdateArgs {
+    /// Grant a secret: NAME, or source=,target=,uid=,gid=,mode=[,field=,version=N,reads=]
+    #[arg(long, value_name = "SPEC")]
+    secret_add: Vec<String>,
+    /// Revoke a secret, by name, id or target; applied before --secret-add
+    #[arg(long, value_name = "SECRET|TARGET")]
+    secret_rm: Vec<String>,
+    /// Add a constraint
+    #[arg(long, value_name = "EXPR")]
+    constraint_add: Vec<String>,
+    /// Remove a constraint
+    #[arg(long, value_name = "EXPR")]
+    constraint_rm: Vec<String>,
+    /// Allow the pods of a service account
+    #[arg(long, value_name = "NAMESPACE/ACCOUNT")]
+    pods_add: Vec<PodPattern>,
+    /// Stop allowing the pods of a service account
+    #[arg(long, value_name = "NAMESPACE/ACCOUNT")]
+    pods_rm: Vec<PodPattern>,
+    /// Add or replace a label
+    #[arg(long, value_name = "KEY[=VALUE]")]
+    label_add: Vec<Label>,
+    /// Remove a label
+    #[arg(long, value_name = "KEY")]
+    label_rm: Vec<String>,
+    /// Notify programs of new versions: signal:HUP, reload for units, restart, or none
+    #[arg(long, value_name = "HOW", value_parser = on_rotate)]
+    on_rotate: Option<OnRotateChoice>,
+    #[command(flatten)]
+    update: UpdateOptions,
+    #[command(flatten)]
+    wait: WaitOptions,
+    #[command(flatten)]
+    docker: DockerOptions,
+    /// Name or id; the first 12 characters of the id are enough
+    service: String,
+}
+
+/// Arguments of `keyhole service rollback`.
+#[derive(Debug, Args)]
+pub struct ServiceRollbackArgs {
+    #[command(flatten)]
+    wait: WaitOptions,
+    #[command(flatten)]
+    _docker: DockerOptions,
+    /// Name or id; the first 12 characters of the id are enough
+    service: String,
+}
+
+/// What `--on-rotate` asks for. `None` stands for `none`.
+type OnRotateChoice = Option<OnRotate>;
+
+fn on_rotate(text: &str) -> Result<OnRotateChoice, String> {
+    match text {
+        "none" => Ok(None),
+        _ => text.parse().map(Some).map_err(|error: OnRotateError| match error {
+            OnRotateError::Kind(_) => format!("{error}, none"),
+            OnRotateError::Signal(_) => error.to_string(),
+        }),
+    }
+}
+
+/// Adds the label for `--on-rotate`.
+fn add_on_rotate(labels: &mut BTreeMap<String, String>, choice: Option<OnRotateChoice>) {
+    if let Some(Some(action)) = choice {
+        labels.insert(OnRotate::LABEL.to_owned(), action.to_string());
+    }
+}
+
+impl ServiceCreateArgs {
+    pub(super) async fn run(
+        self,
+        global: &GlobalOptions,
+        console: &mut Console,
+    ) -> Result<(), Failure> {
+        let name = self.service.or(self.name).unwrap_or_default();
+        let name: keyhole_domain::ServiceName =
+            name.parse().map_err(|error| Failure::new(error).about(&name))?;
+        let mut labels = labels::to_map(&self.label)?;
+        add_on_rotate(&mut labels, self.on_rotate);
+        let request = v1::CreateServiceRequest {
+            name: name.to_string(),
+            labels,
+            grants: parse_grants(&self.secret)?,
+            constraints: parse_constraints(&self.constraint)?,
+            pods: self.pods.iter().map(ToString::to_string).collect(),
+            update: self.update.applied_to(None),
+        };
+        let mut manager = ManagerClient::connect(global).await?;
+        require_level(&mut manager, !request.pods.is_empty(), &request.grants).await?;
+        if request.update.is_some() {
+            manager.require_level(min_level::ROLLOUTS, UPDATE_OPTIONS).await?;
+        }
+        let created = manager
+            .api
+            .create_service(request)
+            .await
+            .map_err(failure_about(name.as_str()))?
+            .into_inner();
+        print_warnings(console, &created);
+        console.line(&created.id)?;
+        Ok(())
+    }
+}
+
+impl ServiceUpdateArgs {
+    fn request(&self) -> Result<v1::UpdateServiceRequest, Failure> {
+        let mut label_add = labels::to_map(&self.label_add)?;
+        add_on_rotate(&mut label_add, self.on_rotate);
+        Ok(v1::UpdateServiceRequest {
+            service: self.service.clone(),
+            secret_rm: self.secret_rm.clone(),
+            secret_add: parse_grants(&self.secret_add)?,
+            constraint_rm: parse_constraints(&self.constraint_rm)?,
+            constraint_add: parse_constraints(&self.constraint_add)?,
+            pods_rm: self.pods_rm.iter().map(ToString::to_string).collect(),
+            pods_add: self.pods_add.iter().map(ToString::to_string).collect(),
+            label_rm: self.label_rm.clone(),
+            update: self.update.applied_to(None),
+            label_add,
+            ..Default::default()
+        })
+    }
+
+    pub(super) async fn run(
+        self,
+        global: &GlobalOptions,
+        console: &mut Console,
+    ) -> Result<(), Failure> {
+        self.wait.reject_read()?;
+        let mut request = self.request()?;
+        let unchanged =
+            v1::UpdateServiceRequest { service: request.service.clone(), ..Default::default() };
+        let clears_on_rotate = self.on_rotate == Some(None);
+        if clears_on_rotate || (request == unchanged && self.docker.force) {
+            let mut manager = ManagerClient::connect(global).await?;
+            let found = fetch_service(&mut manager, &request.service).await?;
+            let label = OnRotate::LABEL.to_owned();
+            let has_label = found.spec.is_some_and(|spec| spec.labels.contains_key(&label));
+            if clears_on_rotate && has_label && !request.label_rm.contains(&label) {
+                request.label_rm.push(label);
+            }
+            let dismisses_failure = self.docker.force && found.has_failed_rollout;
+            if request == unchanged && !dismisses_failure {
+                // Docker restarts the containers with --force. Here, it is enough that the service exists.
+                return console.line(&found.name);
+            }
+        } else if request == unchanged {
+            return Err(Failure::usage(
+                "nothing to update: give --secret-add, --secret-rm, --constraint-add, --constraint-rm, --label-add, \
+                 --label-rm, --pods-add, --pods-rm, --update-parallelism, --update-monitor or --on-rotate",
+            ));
+        }
+        self.send(request, global, console).await.map_err(|failure| {
+            if self.secret_add.is_empty() {
+                remedy::if_not_found(failure, "to show a service: keyhole service inspect SERVICE")
+            } else {
+                remedy::suggest_secrets(failure)
+            }
+        })
+    }
+
+    /// Completes the request with the service's current settings, sends it, and handles `--wait`.
+    async fn send(
+        &self,
+        mut request: v1::UpdateServiceRequest,
+        global: &GlobalOptions,
+        console: &mut Console,
+    ) -> Result<(), Failure> {
+        let mut manager = ManagerClient::connect(global).await?;
+        let has_pods = !(request.pods_add.is_empty() && request.pods_rm.is_empty());
+        require_level(&mut manager, has_pods, &request.secret_add).await?;
+        if request.update.is_some() {
+            manager.require_level(min_level::ROLLOUTS, UPDATE_OPTIONS).await?;
+            let found = fetch_service(&mut manager, &request.service).await?;
+            request.update = self.update.applied_to(found.spec.and_then(|spec| spec.update));
+        }
+        keep_file_settings(&mut manager, &self.secret_add, &mut request).await?;
+
+        let changed = manager
+            .api
+            .update_service(request)
+            .await
+            .map_err(failure_about(&self.service))?
+            .into_inner();
+        print_warnings(console, &changed);
+        console.line(&changed.name)?;
+        self.wait
+            .run_for_services(&mut manager, console, changed.revision, vec![changed.name])
+            .await
+    }
+}
+
+impl ServiceRollbackArgs {
+    pub(super) async fn run(
+        self,
+        global: &GlobalOptions,
+        console: &mut Console,
+    ) -> Result<(), Failure> {
+        self.wait.reject_read()?;
+        let mut manager = ManagerClient::connect(global).await?;
+        let changed = manager.api.rollback_service(object_request(&self.service)).await;
+        let changed = changed.map_err(failure_about(&self.service))?.into_inner();
+        print_warnings(console, &changed);
+        console.line(&changed.name)?;
+        self.wait
+            .run_for_services(&mut manager, console, changed.revision, vec![changed.name])
+            .await
+    }
+}
+
+async fn fetch_service(
+    manager: &mut ManagerClient,
+    name: &str,
+) -> Result<v1::ServiceInfo, Failure> {
+    Ok(manager
+        .api
+        .inspect_service(object_request(name))
+        .await
+        .map_err(failure_about(name))?
+        .into_inner())
+}
+
+/// Checks that the cluster supports `--pods`, `field=` and `reads=`, if they are used.
+/// A manager before 0.3 would silently ignore these options, and grant more than intended.
+async fn require_level(
+    manager: &mut ManagerClient,
+    has_pods: bool,
+    grants: &[v1::GrantInput],
+) -> Result<(), Failure> {
+    if has_pods {
+        manager.require_level(min_level::PODS, "--pods").await?;
+    }
+    if grants.iter().any(|grant| grant.field.is_some()) {
+        manager.require_level(min_level::FIELD_GRANTS, "field=").await?;
+    }
+    if grants.iter().any(|grant| !grant.reads.is_empty()) {
+        manager.require_level(min_level::FIELD_GRANTS, "reads=").await?;
+    }
+    Ok(())
+}
+
+/// A `--secret-add` that only sets `reads=` on an existing grant keeps its owner, mode and pin.
+async fn keep_file_settings(
+    manager: &mut ManagerClient,
+    specs: &[String],
+    request: &mut v1::UpdateServiceRequest,
+) -> Result<(), Failure> {
+    if !specs.iter().any(|spec| GrantSpec::sets_only_reads(spec)) {
+        return Ok(());
+    }
+    let service = fetch_service(manager, &request.service).await?;
+    let mut existing = service.spec.unwrap_or_default().grants;
+    existing.retain(|grant| {
+        let names = [&grant.secret_name, &grant.secret_id, &grant.field_source];
+        !request.secret_rm.iter().any(|removed| names.contains(&removed))
+    });
+    for (spec, added) in specs.iter().zip(&mut request.secret_add) {
+        if GrantSpec::sets_only_reads(spec)
+            && let Some(grant) = existing.iter().find(|grant| is_same_file(grant, added))
+        {
+            added.uid = grant.uid;
+            added.gid = grant.gid;
+            added.mode = grant.mode;
+            added.pinned = grant.pinned;
+        }
+    }
+    Ok(())
+}
+
+fn is_same_file(grant: &v1::GrantInfo, added: &v1::GrantInput) -> bool {
+    let has_source = match added.field {
+        Some(_) => grant.field == added.field && grant.field_source == added.source,
+        None => grant.secret_name == added.source,
+    };
+    has_source && grant.target == added.target
+}
+
+fn print_warnings(console: &mut Console, changed: &v1::ServiceChanged) {
+    for warning in &changed.warnings {
+        console.warn(warning);
+    }
+}
