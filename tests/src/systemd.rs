@@ -36,7 +36,7 @@ mount -t sysfs -o ro kht sys; mount -t cgroup2 kht sys/fs/cgroup
 mount -t tmpfs -o mode=755 kht run; mount -t tmpfs kht tmp; mkdir tmp/test; mount --bind $1 tmp/test
 cat proc/sys/kernel/random/uuid > run/boot; mount --bind run/boot proc/sys/kernel/random/boot_id
 mkdir -p .old; pivot_root . .old; umount -l /.old; cd /; mount --make-rshared /; ip link set lo up
-exec env -i container=kht /lib/systemd/systemd --system --log-target=console
+exec env -i container=kht /lib/systemd/systemd --system --log-target=journal
 "#;
 
 /// The settings that a machine needs only because it runs inside another one.
