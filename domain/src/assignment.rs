@@ -53,8 +53,8 @@ pub struct AssignedTask {
     pub on_rotate: Option<OnRotate>,
     /// Whether the task sees a canary version. If so, no other task may be given its files.
     pub is_canary: bool,
-    /// Whether `on_rotate` has to wait, because a certificate among the files does not match its
-    /// key.
+    /// Whether `on_rotate` has to wait: for the leader's order, or until a certificate among the files
+    /// matches its key.
     pub is_held: bool,
 }
 

@@ -25,6 +25,7 @@ mod read_pattern;
 mod rollback;
 mod section;
 mod selection;
+mod shell;
 mod target;
 mod task_status;
 mod template;
@@ -57,6 +58,7 @@ pub use read_pattern::{HoldKind, LAUNCHER_PROGRAM, ReadPattern, ReadPatternError
 pub use rollback::rollback_command;
 pub use section::{SectionName, SectionNameError, is_same_store};
 pub use selection::Selection;
+pub use shell::shell_quote;
 pub use target::{Target, TargetError};
 pub use task_status::{TaskProgress, TaskStatus};
 pub use template::{

@@ -86,3 +86,7 @@ pub const NODE_CACHES: u32 = 4;
 pub const EXPIRY_FIELDS: u32 = 4;
 /// The state also records a mismatch that a rotator has delivered.
 pub const ROTATOR_MISMATCHES: u32 = 4;
+/// The leader also paces signals and reloads.
+pub const PACED_NOTIFICATIONS: u32 = 4;
+/// A rollout lasts until its service has run with the change, and knows how soon a replica reads.
+pub const FIRST_RUNS: u32 = 4;

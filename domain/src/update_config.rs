@@ -5,7 +5,7 @@ use std::time::Duration;
 /// The settings of a service's rollouts. `None` stands for the default.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
 pub struct UpdateConfig {
-    /// How many tasks restart at once. As in Docker, 0 means all.
+    /// How many tasks restart or reload at once. As in Docker, 0 means all.
     pub parallelism: Option<u32>,
     /// How long a task must stay healthy with a new version, in milliseconds.
     pub monitor_millis: Option<u64>,
@@ -21,9 +21,15 @@ impl UpdateConfig {
         }
     }
 
-    /// How long a task must stay healthy, after a restart or else after a signal or a read.
-    pub fn monitor(self, is_restart: bool) -> Duration {
-        let default = if is_restart { 5_000 } else { 2_000 };
+    /// How many tasks are signalled or reloaded at once, after the first one.
+    pub fn notification_batch_size(self) -> usize {
+        if self.parallelism.is_some() { self.batch_size() } else { usize::MAX }
+    }
+
+    /// How long a task must stay healthy. The default is longer if it has restarted, or if other tasks
+    /// wait for the result.
+    pub fn monitor(self, is_long: bool) -> Duration {
+        let default = if is_long { 5_000 } else { 2_000 };
         Duration::from_millis(self.monitor_millis.unwrap_or(default))
     }
 }

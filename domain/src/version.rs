@@ -3,6 +3,7 @@
 use std::fmt;
 use std::num::NonZeroU64;
 use std::str::FromStr;
+use std::time::Duration;
 
 /// A version of one secret: 1, 2, 3 and so on. A number is never reused, not even after a rollback.
 #[derive(
@@ -121,6 +122,16 @@ impl Timestamp {
 
     pub fn as_secs(self) -> u64 {
         self.0 / Self::NANOS_PER_SECOND
+    }
+
+    /// Zero if `earlier` is not earlier.
+    pub fn since(self, earlier: Self) -> Duration {
+        Duration::from_nanos(self.0.saturating_sub(earlier.0))
+    }
+
+    #[must_use]
+    pub fn saturating_sub(self, time: Duration) -> Self {
+        Self(self.0.saturating_sub(time.as_nanos().try_into().unwrap_or(u64::MAX)))
     }
 }
 

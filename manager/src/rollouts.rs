@@ -170,6 +170,7 @@ fn health_request(
             })
             .collect(),
         may_act: purpose == Purpose::Advance && rollout.progress.pause.is_none(),
+        never_stops: !service.spec.restarts(),
         only_term: service.spec.on_rotate() == Some(OnRotate::TERMINATE),
     })
 }

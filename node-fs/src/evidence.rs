@@ -5,11 +5,11 @@
 //! [`OnOpen`](crate::serve::fuse::OnOpen).
 
 pub mod audit;
-pub mod crash_watcher;
 pub mod exits;
 pub mod health;
 pub mod main_processes;
 pub mod members;
+pub mod notifier;
 pub mod reader_journal;
 pub mod readers;
 pub mod reload_history;

@@ -247,7 +247,7 @@ fn serve(config_fd: RawFd, mounter: MounterCommand) -> Result<(), WorkerError> {
     let cleanup = Cleanup {
         audit,
         readers: tracking.readers,
-        crash_watcher: tracking.crash_watcher,
+        exits: tracking.exits,
         node: membership.node,
         meter: meter.clone(),
         waiting: waiting.clone(),

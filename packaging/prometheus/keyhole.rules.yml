@@ -50,6 +50,13 @@ groups:
         annotations:
           summary: "Tasks in {{ $labels.job }} were not restarted for a new version, or did not come back"
           description: "To see which, run: keyhole status"
+      - alert: KeyholeJobFailed
+        expr: max by (job) (keyhole_problems{kind="job_failed"}) > 0
+        for: 5m
+        labels: {severity: warning}
+        annotations:
+          summary: "A job in {{ $labels.job }} has failed in its first run after a rotation"
+          description: "To see which, and how to roll back, run: keyhole status"
       - alert: KeyholeKeyMismatch
         expr: max by (job) (keyhole_problems{kind="mismatch"}) > 0
         for: 10m

@@ -1,7 +1,9 @@
 //! A rotation to an unusable value must not report success. Examples are a value that crashes its
 //! program, and a certificate that does not match its key.
 
-use keyhole_tests::{Cluster, CommandOutput, Machine, keyhole_binary, wait};
+use std::sync::Arc;
+
+use keyhole_tests::{Clock, Cluster, CommandOutput, Machine, TestEnv, keyhole_binary, wait};
 use rcgen::{CertificateParams, KeyPair};
 
 use crate::readers::job;
@@ -166,6 +168,35 @@ fn the_monitor_period_catches_a_late_crash_after_a_signal() {
         "trap 'read x <pw; sleep 4; exit 3' HUP; echo ready; while :; do sleep 0.05; done",
     );
     assert_reports_exit(&rotate(&machine, "bad"), task.pid());
+}
+
+#[test]
+#[ignore = "needs root"]
+fn a_job_whose_first_run_fails_much_later_causes_a_warning() {
+    let test_env = Arc::new(TestEnv::new());
+    let clock = Clock::new(test_env.dir().join("clock"));
+    let cluster = Cluster::start_with_vars(test_env, &[], clock.environment());
+    let machine = Machine { node: cluster.node(), cluster };
+    machine.secret("pw", "good\n");
+    machine.service("jobs", &["pw"]);
+    let run_job = || {
+        // As a zombie, the job shows its exit code to any kernel.
+        let mut task = job(&machine, "read x <pw; echo ready; [ $x = good ]");
+        machine.wait_until("the end of the job", || {
+            machine.cluster.ok(["secret", "status", "-q", "pw"]).is_empty()
+        });
+        task.wait().success()
+    };
+    assert!(run_job());
+    machine.rotate("pw", "bad\n");
+
+    let applied = || machine.cluster.ok(["cluster", "status", "-f", "{{.Raft.Applied}}"]);
+    let before = applied();
+    clock.set_seconds(1200);
+    machine.wait_until("the rollout to become dormant", || applied() != before);
+    assert!(!run_job());
+    machine.wait_until("the warning", || machine.cluster.ok(["status"]).contains("JOB FAILED"));
+    assert!(machine.cluster.ok(["status"]).contains("keyhole secret rollback --to 1 pw"));
 }
 
 /// It exits if it is notified of a certificate and a key that do not match.

@@ -73,6 +73,7 @@ fn a_good_canary_is_promoted_and_a_bad_one_crashes_only_one_program() {
         "has read it, and still runs after 1s\nthe check passed\npw: version 2 is on every node\n",
     );
     assert_eq!(versions(cluster), "222");
+    cluster.ok(["secret", "status", "--wait=read", "--wait-timeout=60s", "pw"]);
 
     assert_output(
         &rotate(cluster, &["--canary=1s", "--check", "false"], "three"),
@@ -229,9 +230,12 @@ fn no_other_task_sees_the_version_if_the_command_the_leader_or_the_node_is_kille
     managers[leader].resume();
     wait_for_versions(&managers[0], "11");
 
-    let mut command = begin(&managers[0], "true");
+    let command = begin(&managers[0], "true");
     nodes[0].stop(Signal::KILL);
-    command.wait_for_word("stays");
+    wait::until_within(Duration::from_secs(60), "the verdict", || match command.log() {
+        log if log.contains("its node does not respond; version 1 stays") => Ok(()),
+        log => Err(log),
+    });
     let audit = fs::read_to_string(nodes[1].data().join("audit/opens.jsonl")).unwrap();
     assert_eq!(
         audit.matches("\"version\":").count(),

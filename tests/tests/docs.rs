@@ -148,6 +148,7 @@ pages! {
     rotate_lets_encrypt: "docs/rotate/lets-encrypt.md",
     rotate_old_versions: "docs/rotate/old-versions.md",
     rotate_reload: "docs/rotate/reload.md",
+    rotate_health_checks: "docs/rotate/health-checks.md",
     rotate_rolling_restarts: "docs/rotate/rolling-restarts.md",
     rotate_rotate_and_roll_back: "docs/rotate/rotate-and-roll-back.md",
     migrate_import: "docs/migrate/import.md",

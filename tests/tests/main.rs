@@ -63,6 +63,7 @@ mod node_audit;
 mod offline;
 mod old_disks;
 mod operators;
+mod ordinary_programs;
 mod packages;
 mod problems;
 mod quoting;

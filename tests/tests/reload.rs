@@ -77,6 +77,12 @@ fn a_program_is_notified_once_per_version_across_restarts() {
     machine.rotate("pw", "a6");
     lines.push("USR1 a6b2");
     wait_for_lines(&app, &lines);
+
+    // The program still remembers the file that it has lost.
+    machine.update("web", &["--secret-rm", "other", "--wait"]);
+    machine.update("web", &["--secret-add", "source=pw,target=other"]);
+    lines.push("USR1 a6a6");
+    wait_for_lines(&app, &lines);
 }
 
 /// Logs each notification, and reads the secret a little later. It logs the read before opening the
@@ -86,13 +92,14 @@ read x < "$0"; echo ready; while :; do sleep 0.02; done"#;
 
 #[test]
 #[ignore = "needs root"]
-fn the_programs_of_a_service_are_notified_one_at_a_time() {
-    let machine = Machine::start();
-    machine.secret("pw", "one\n");
-    machine.cluster.ok(["service", "create", "web", "--secret", "pw", "--on-rotate=signal:HUP"]);
+fn at_level_3_a_node_notifies_its_programs_one_at_a_time() {
+    let cluster = crate::levels::old_cluster("absent-manager");
+    crate::levels::remove_absent_manager(&cluster);
+    let machine = Machine { node: cluster.node(), cluster };
+    machine.cluster.ok(["service", "create", "app", "--secret", "pw", "--on-rotate=signal:HUP"]);
     let log = machine.node.test_env().dir().join("log");
     let start = |name: &str| {
-        let mut command = machine.node.command(["run", "--service", "web", "--", "sh", "-c", SLOW]);
+        let mut command = machine.node.command(["run", "--service", "app", "--", "sh", "-c", SLOW]);
         command.arg(machine.node.path("pw")).arg(&log);
         let mut app = Daemon::start(machine.node.test_env(), name, command);
         app.wait_for_word("ready");

@@ -18,12 +18,56 @@ NotifyAccess=all
 LoadCredential=web:/run/keyhole/credentials.sock
 ExecStart=/bin/sh /tmp/test/app %i
 ";
-const RECIPIENT: &str = "age1g68xt3369p22u8dn7zy9u00576v5y5chfsyr7zfzq6s8ly2daceqe84enx";
+pub(super) const RECIPIENT: &str = "age1g68xt3369p22u8dn7zy9u00576v5y5chfsyr7zfzq6s8ly2daceqe84enx";
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 enum Platform {
     Systemd,
     Docker,
+    /// The unit of the guide, with this `--on-rotate`.
+    Gunicorn(&'static str),
+}
+
+impl Platform {
+    fn unit(self) -> &'static str {
+        if matches!(self, Self::Gunicorn(_)) { gunicorn_unit() } else { UNIT }
+    }
+
+    fn service_options(self) -> String {
+        match self {
+            Self::Gunicorn(action) => format!("--on-rotate {action}"),
+            _ => format!("--on-rotate restart --update-monitor {MONITOR:?}"),
+        }
+    }
+
+    fn bad_values(self) -> &'static [&'static str] {
+        match self {
+            // A signal runs no probe.
+            Self::Gunicorn("signal:HUP") => &["raise", "exit"],
+            Self::Gunicorn(_) => &["raise", "exit", "hang", "500"],
+            _ => &["exit", "late", "hang"],
+        }
+    }
+
+    fn success(self) -> &'static str {
+        match self {
+            Self::Systemd => "kept running for 3s",
+            Self::Docker => "stayed healthy for 3s",
+            Self::Gunicorn("restart") => "stayed healthy for 5s",
+            Self::Gunicorn("reload") => "stayed healthy for 2s",
+            Self::Gunicorn(_) => "kept running for 2s",
+        }
+    }
+}
+
+fn gunicorn_unit() -> &'static str {
+    let guide = include_str!("../../docs/rotate/health-checks.md");
+    guide.split_once("web@.service\n").unwrap().1.split_once("```").unwrap().0
+}
+
+pub(super) fn install_wsgi_app(machine: &Systemd) {
+    fs::write(machine.dir().join("app.py"), include_str!("../rollout/wsgi.py")).unwrap();
+    machine.ok("install -D -t /srv/web /tmp/test/app.py");
 }
 
 /// Three machines, each with a manager. The first two have a node.
@@ -36,12 +80,13 @@ struct Site {
 impl Site {
     fn start(platform: Platform) -> Self {
         let grounds = [(); 3].map(|()| TestEnv::new());
-        let units = [("web@.service", UNIT)];
+        let units = [("web@.service", platform.unit())];
         let machines = grounds.each_ref().map(|test_env| Systemd::boot(test_env, &units));
         for (machine, number) in machines.iter().zip(1..) {
             machine.ok(&format!("hostname host{number}"));
             machine.attach_to_bridge(&machines[2], &number.to_string());
             fs::write(machine.dir().join("app"), include_str!("../rollout/app.sh")).unwrap();
+            install_wsgi_app(machine);
         }
         let token = machines[0]
             .ok("keyhole cluster init >&2 && keyhole cluster join-token -q --expiry 1h manager");
@@ -51,7 +96,8 @@ impl Site {
         let token = machines[0].ok("keyhole cluster join-token -q worker");
         machines[1].ok(&format!("printf '{token}' | keyhole cluster join 10.0.0.1:7070"));
         machines[0].ok("keyhole manager ls --wait 3 && echo good | keyhole secret create pw -");
-        machines[0].ok(&format!("keyhole service create web --secret pw --on-rotate restart --update-monitor {MONITOR:?}"));
+        machines[0]
+            .ok(&format!("keyhole service create web --secret pw {}", platform.service_options()));
         machines[0].ok(&format!("keyhole cluster backup -r {RECIPIENT} /tmp/backup"));
         let site = Self { platform, machines, _grounds: grounds };
         site.start_replicas();
@@ -68,7 +114,7 @@ impl Site {
         }
         for (machine, port) in REPLICAS {
             self.machines[machine].ok(&match self.platform {
-                Platform::Systemd => format!("systemctl start web@{port}"),
+                Platform::Systemd | Platform::Gunicorn(_) => format!("systemctl start web@{port}"),
                 Platform::Docker => format!(
                     "docker run -d --name web{port} --network host -v web:/run/secrets:ro -v /tmp/test/app:/app \
                      --health-cmd 'busybox wget -qO- 127.0.0.1:{port}' --health-interval 1s bb sh /app {port}"
@@ -89,7 +135,7 @@ impl Site {
     fn set_restart_policy(&self, policy: &str) {
         for machine in &self.machines[..2] {
             machine.ok(&match self.platform {
-                Platform::Systemd => format!("echo '{UNIT}Restart={policy}' >/etc/systemd/system/web@.service && systemctl daemon-reload"),
+                Platform::Systemd | Platform::Gunicorn(_) => format!("echo Restart={policy} >>/etc/systemd/system/web@.service && systemctl daemon-reload"),
                 Platform::Docker => format!("docker update --restart {policy} $(docker ps -q)"),
             });
         }
@@ -146,14 +192,16 @@ impl Site {
             output =
                 self.machines[2].run("keyhole secret status pw --wait=read --wait-timeout 100s");
         }
-        assert!(output.code == 0 && output.stderr.contains("stayed healthy for 3s"), "{output:?}");
+        assert!(output.code == 0 && output.stderr.contains(self.platform.success()), "{output:?}");
         self.all_serve(value).unwrap();
     }
 
     fn expect_failure(&self, rng: &mut Rng) {
-        let value = ["exit", "late", "hang"][rng.below(3)];
-        // The rollout itself waits five minutes for a replica that hangs.
-        let limit = if value == "hang" { "12s" } else { "100s" };
+        let values = self.platform.bad_values();
+        let value = values[rng.below(values.len())];
+        let stalls = value == "hang" && !matches!(self.platform, Platform::Gunicorn(_));
+        // The rollout itself waits five minutes for a replica that hangs without a probe.
+        let limit = if stalls { "12s" } else { "100s" };
         let (output, had_fault) = self.change(
             &format!(
                 "echo {value} | keyhole secret rotate pw - --wait=read --wait-timeout {limit}"
@@ -161,7 +209,7 @@ impl Site {
             rng,
         );
         assert!(
-            output.code == 1 && (had_fault || value == "hang" || output.stderr.contains("paused")),
+            output.code == 1 && (had_fault || stalls || output.stderr.contains("paused")),
             "{output:?}"
         );
         let status = self.machines[2].run("keyhole status --check");
@@ -203,7 +251,7 @@ impl Site {
         let began = Instant::now();
         for (machine, port) in REPLICAS {
             self.machines[machine].ok(&match self.platform {
-                Platform::Systemd => format!("systemctl restart web@{port}"),
+                Platform::Systemd | Platform::Gunicorn(_) => format!("systemctl restart web@{port}"),
                 Platform::Docker => format!("docker restart web{port} && until docker ps -f name=web{port} | grep -F '(healthy)'; do sleep 0.1; done"),
             });
         }
@@ -231,7 +279,7 @@ fn run(platform: Platform) {
             scope.spawn(move || {
                 let site = Site::start(platform);
                 share.iter().for_each(|seed| site.run_seed(*seed));
-                if is_soak() {
+                if is_soak() && !matches!(platform, Platform::Gunicorn(_)) {
                     site.report_added_time();
                 }
             });
@@ -249,4 +297,22 @@ fn two_of_three_units_always_answer() {
 #[ignore = "needs root"]
 fn two_of_three_containers_always_answer() {
     run(Platform::Docker);
+}
+
+#[test]
+#[ignore = "needs root"]
+fn two_of_three_gunicorns_always_answer_during_restarts() {
+    run(Platform::Gunicorn("restart"));
+}
+
+#[test]
+#[ignore = "needs root"]
+fn two_of_three_gunicorns_always_answer_during_reloads() {
+    run(Platform::Gunicorn("reload"));
+}
+
+#[test]
+#[ignore = "needs root"]
+fn two_of_three_gunicorns_always_answer_during_signals() {
+    run(Platform::Gunicorn("signal:HUP"));
 }

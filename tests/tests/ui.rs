@@ -307,7 +307,7 @@ fn each_page_fits_a_narrow_screen_empty_and_full() {
         b"battery staple",
     );
     check_page(&mut browser, "secret", "/secrets/db_password", "11 read");
-    browser.wait_for_text("8 tasks have each stayed healthy");
+    browser.wait_for_text("8 tasks have each kept running");
     if let Some(dir) = screenshot_dir() {
         browser.screenshot(&dir.join("readme.png"), false);
     }

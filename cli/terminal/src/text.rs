@@ -27,12 +27,3 @@ pub fn manager_status(manager: &v1::ManagerInfo) -> &'static str {
 pub fn manager_role(manager: &v1::ManagerInfo) -> &'static str {
     if manager.voter { "Voter" } else { "Learner" }
 }
-
-/// Quotes a text, if a shell would not read it as one word.
-pub fn shell_quote(text: &str) -> String {
-    if text.chars().all(|letter| letter.is_ascii_alphanumeric() || "@_-.,=/:".contains(letter)) {
-        text.to_owned()
-    } else {
-        format!("'{}'", text.replace('\'', r"'\''"))
-    }
-}

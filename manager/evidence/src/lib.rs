@@ -37,7 +37,7 @@ pub use in_use::{
 };
 pub use projects::idle_project_warnings;
 pub use reports::{
-    NodeReport, Process, Reports, SecretReport, ServiceRead, TaskReads, UnknownVersion,
+    NodeReport, Process, Reader, Reports, SecretReport, ServiceRead, TaskReads, UnknownVersion,
 };
 pub use routes::{nodes_to_poll, revoked_secrets};
 pub use task_rows::{RowKey, TaskRow, TaskRows};

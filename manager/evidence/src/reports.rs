@@ -1,6 +1,7 @@
 //! Reports from nodes. Versions here refer to the granted secret, not to a template's inputs.
 
 use std::collections::BTreeMap;
+use std::time::Duration;
 
 use keyhole_domain::{HoldKind, NodeId, Revision, SecretId, TaskId, Timestamp, Version};
 
@@ -39,6 +40,16 @@ pub struct TaskReads {
     pub processes: Vec<Process>,
     /// Whether the node inspected all processes.
     pub is_checked: bool,
+    /// The processes that have a version in the files. Only canaries report them.
+    pub readers: Vec<Reader>,
+}
+
+/// A process that has a version which its task is shown.
+#[derive(Debug, Clone)]
+pub struct Reader {
+    pub process: Process,
+    /// The time since its start, or since the read that it has inherited. Nodes before 0.5 omit it.
+    pub age: Option<Duration>,
 }
 
 /// A process that may have a version.

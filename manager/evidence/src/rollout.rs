@@ -1,4 +1,4 @@
-//! Answers "is this service healthy?" after a change, and decides which replica restarts next.
+//! Answers "is this service healthy?" after a change, and decides which replica gets it next.
 //!
 //! The leader records what [`assess`] returns. `--wait=read`, canaries and `keyhole status` only
 //! display it.
@@ -6,22 +6,29 @@
 //! Invariant: a healthy replica is restarted only while every replica that this rollout has stopped
 //! or lost has a healthy successor. `rotate --now` is the one exception.
 
+mod canary;
 mod faults;
+mod first_run;
+mod notifications;
 mod observation;
 mod pacing;
 mod replicas;
 mod successors;
 mod text;
+mod workers;
 
 use std::time::Duration;
 
-use keyhole_domain::{NodeId, OnRotate, TaskId, Timestamp};
+use keyhole_domain::{NodeId, OnRotate, TaskId};
 use keyhole_state::{
     Finding, FindingKind, Mismatch, Platform, ReplicaRef, Rollout, RolloutProgress, Service, State,
     TaskAdmission,
 };
 
-pub use observation::{Exit, ExitStatus, FailedRestart, Health, Observation, Receipt, Replica};
+pub use canary::{CanaryJudge, CanaryVerdict};
+pub use observation::{
+    Exit, ExitStatus, FailedRestart, Health, Observation, Receipt, Replica, WorkerFailures,
+};
 pub use replicas::{ReplicaState, ReplicaStatus, replica_statuses};
 pub use text::Report;
 
@@ -59,7 +66,7 @@ pub struct Assessment {
     pub is_finished: bool,
     /// How many replicas have been healthy with the change for the monitor period.
     pub healthy: usize,
-    /// How many replicas have yet to be restarted.
+    /// How many replicas have yet to be restarted or notified.
     pub outdated: usize,
 }
 
@@ -70,6 +77,10 @@ struct Inputs<'a> {
     service: &'a Service,
     rollout: &'a Rollout,
     observed: &'a Observation,
+    /// How long a replica must stay healthy.
+    monitor: Duration,
+    /// Whether a replica may have yet to be signalled or reloaded.
+    is_notifying: bool,
 }
 
 /// Assesses a service's health and advances its rollout by one step.
@@ -79,12 +90,13 @@ pub fn assess(
     rollout: &Rollout,
     observed: &Observation,
 ) -> Assessment {
-    let inputs = Inputs { state, service, rollout, observed };
+    let inputs = Inputs::new(state, service, rollout, observed);
     let mut progress = rollout.progress.clone();
     progress.skipped = inputs.skipped();
     if progress.skipped < rollout.progress.skipped {
         progress.active_at = observed.now;
     }
+    inputs.track_first_run(&mut progress);
     let faults = inputs.faults();
     inputs.track_failure(&faults, &mut progress);
     let phase = match state.blocking_mismatch(service) {
@@ -92,34 +104,71 @@ pub fn assess(
         None => inputs.advance(&faults, &mut progress),
     };
 
+    let is_settled = inputs.is_settled(&phase, &progress);
+    progress.is_dormant = is_settled && inputs.awaits_first_run(&progress);
     Assessment {
-        is_finished: inputs.is_finished(&phase, &progress),
-        healthy: observed
-            .replicas
-            .iter()
-            .filter(|replica| inputs.has_change(replica) && inputs.unproven(replica).is_none())
-            .count(),
-        outdated: inputs.pending_restarts().count(),
+        is_finished: is_settled && !progress.is_dormant,
+        healthy: inputs.proven().count(),
+        outdated: inputs.pending().count(),
         progress,
         phase,
     }
 }
 
 impl<'a> Inputs<'a> {
-    /// Whether nothing is left to do or to watch, so that the rollout can be forgotten.
-    fn is_finished(self, phase: &Phase, progress: &RolloutProgress) -> bool {
+    fn new(
+        state: &'a State,
+        service: &'a Service,
+        rollout: &'a Rollout,
+        observed: &'a Observation,
+    ) -> Self {
+        let spec = &service.spec;
+        let mut inputs = Self {
+            state,
+            service,
+            rollout,
+            observed,
+            monitor: Duration::ZERO,
+            is_notifying: false,
+        };
+        let mut running = state.tasks_of_service(service.id).filter(|task| task.end.is_none());
+        inputs.is_notifying = !spec.restarts()
+            && state.paces(spec)
+            && (inputs.pending().next().is_some()
+                || running.any(|task| !observed.has_answered(task.node)));
+        inputs.monitor = spec.update.monitor(spec.restarts() || inputs.is_notifying);
+        inputs
+    }
+
+    /// Whether nothing is left to do or to watch, except perhaps the service's first run.
+    fn is_settled(self, phase: &Phase, progress: &RolloutProgress) -> bool {
         !matches!(phase, Phase::Held(_))
             && !progress.needs_attention()
             && progress.restarts.is_empty()
             && progress.skipped == 0
+            && !self.observed.replicas.iter().any(|replica| self.is_canary(&replica.id))
             && self.observed.unresponsive.is_empty()
             && self.outdated().next().is_none()
-            && elapsed(progress.active_at, self.observed.now)
-                > WATCH_PERIOD.saturating_add(self.monitor())
+            && self.outdated_one_shots().next().is_none()
+            && self.observed.now.since(progress.active_at)
+                > WATCH_PERIOD.saturating_add(self.monitor)
     }
 
-    fn monitor(self) -> Duration {
-        self.service.spec.update.monitor(self.service.spec.is_paced())
+    /// The replicas that have been healthy with the change for the monitor period.
+    fn proven(self) -> impl Iterator<Item = &'a Replica> {
+        let replicas = self.observed.replicas.iter();
+        replicas.filter(move |replica| {
+            (self.has_change(replica) || self.is_unread_successor(replica))
+                && self.unproven(replica).is_none()
+        })
+    }
+
+    fn is_unread_successor(self, replica: &Replica) -> bool {
+        self.service.spec.restarts()
+            && self.is_restartable(&replica.id)
+            && replica.started_at > self.rollout.change.at
+            && !replica.has_read
+            && !replica.is_outdated
     }
 
     /// Counts offline nodes, tasks on old nodes, and tasks without files, as on a drained node. Such
@@ -135,27 +184,42 @@ impl<'a> Inputs<'a> {
     }
 
     fn has_change(self, replica: &Replica) -> bool {
-        replica.receipt.revision >= self.rollout.change.revision && !self.needs_restart(replica)
+        replica.receipt.revision >= self.rollout.change.revision && !self.needs_update(replica)
     }
 
-    fn needs_restart(self, replica: &Replica) -> bool {
-        replica.is_outdated && self.service.spec.is_paced()
+    /// Whether a replica needs its service's `--on-rotate`.
+    fn needs_update(self, replica: &Replica) -> bool {
+        if self.service.spec.restarts() {
+            return replica.is_outdated;
+        }
+        // A program that cannot be notified is no problem unless it has an old version.
+        replica.awaits_notification
+            && self.state.paces_notifications(replica.id.node)
+            && (replica.refusal.is_none() || replica.is_outdated)
     }
 
     fn outdated(self) -> impl Iterator<Item = &'a Replica> {
-        self.observed.replicas.iter().filter(move |replica| self.needs_restart(replica))
+        self.observed.replicas.iter().filter(move |replica| self.needs_update(replica))
     }
 
-    /// The replicas that this rollout still has to restart.
-    fn pending_restarts(self) -> impl Iterator<Item = &'a Replica> {
-        self.outdated().filter(move |replica| self.is_restartable(&replica.id))
+    /// The replicas that this rollout still has to restart or notify.
+    fn pending(self) -> impl Iterator<Item = &'a Replica> {
+        self.outdated().filter(move |replica| self.can_update(replica))
     }
 
-    /// Whether a replica cannot be restarted: nothing would start it again, or its state is unknown.
-    fn cannot_restart(self, replica: &Replica) -> bool {
-        let stays_unknown = replica.health == Health::Unknown
-            && elapsed(replica.health_since, replica.observed_at) > UNKNOWN_HEALTH_GRACE;
-        stays_unknown || !self.is_restartable(&replica.id)
+    fn can_update(self, replica: &Replica) -> bool {
+        if self.service.spec.restarts() {
+            self.is_restartable(&replica.id)
+        } else {
+            replica.refusal.is_none()
+        }
+    }
+
+    /// The outdated replicas that Keyhole cannot update, at least for now.
+    fn left_out(self) -> impl Iterator<Item = &'a Replica> {
+        self.outdated().filter(move |replica| {
+            !self.can_update(replica) || (self.service.spec.restarts() && replica.stays_unknown())
+        })
     }
 
     /// Whether a replica is meant to keep running, and something can start it again.
@@ -167,10 +231,10 @@ impl<'a> Inputs<'a> {
         }
     }
 
-    /// Returns a replica's health, counting a start that takes too long as unhealthy.
+    /// Returns a replica's health, counting a crash loop and a start that takes too long as unhealthy.
     fn health(self, replica: &Replica) -> Health {
-        let is_late = elapsed(replica.health_since, replica.observed_at) > PROGRESS_TIMEOUT;
-        if replica.health == Health::Starting && is_late {
+        let is_late = replica.observed_at.since(replica.health_since) > PROGRESS_TIMEOUT;
+        if (replica.health == Health::Starting && is_late) || self.crash_loop(replica).is_some() {
             Health::Unhealthy
         } else {
             replica.health
@@ -183,8 +247,14 @@ impl<'a> Inputs<'a> {
         if replica.health != Health::Healthy {
             return Some(finding(&replica.id, FindingKind::Unhealthy, replica.detail.clone()));
         }
-        let watched = elapsed(replica.health_since.max(replica.receipt.at), replica.observed_at);
-        (watched < self.monitor()).then(|| finding(&replica.id, FindingKind::Monitored, None))
+        if let Some(failures) = self.crash_loop(replica) {
+            return Some(failures.finding(&replica.id));
+        }
+        // A single failure of a worker may be the first of a loop.
+        let failures = self.new_worker_failures(replica).map(|failures| failures.last_at);
+        let since = failures.fold(replica.health_since.max(replica.receipt.at), Ord::max);
+        let watched = replica.observed_at.since(since);
+        (watched < self.monitor).then(|| finding(&replica.id, FindingKind::Monitored, None))
     }
 
     fn replicas_of(self, task: TaskId) -> impl Iterator<Item = &'a Replica> {
@@ -192,11 +262,13 @@ impl<'a> Inputs<'a> {
     }
 }
 
-fn finding(replica: &ReplicaRef, kind: FindingKind, detail: Option<String>) -> Finding {
-    Finding { replica: replica.clone(), kind, detail }
+impl Replica {
+    fn stays_unknown(&self) -> bool {
+        self.health == Health::Unknown
+            && self.observed_at.since(self.health_since) > UNKNOWN_HEALTH_GRACE
+    }
 }
 
-/// Zero if `later` is not later.
-fn elapsed(earlier: Timestamp, later: Timestamp) -> Duration {
-    Duration::from_nanos(later.0.saturating_sub(earlier.0))
+fn finding(replica: &ReplicaRef, kind: FindingKind, detail: Option<String>) -> Finding {
+    Finding { replica: replica.clone(), kind, detail }
 }

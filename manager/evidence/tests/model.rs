@@ -73,6 +73,7 @@ impl RunningTask {
             });
         }
         TaskReads {
+            readers: Vec::new(),
             last_read: self.memory,
             service: Some(self.service.to_string()),
             files: self.file.map(Some).into_iter().collect(),

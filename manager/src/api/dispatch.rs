@@ -133,6 +133,7 @@ impl v1::dispatch_server::Dispatch for DispatchApi {
             }
         }
 
+        reads::wake_rollouts(&self.0, &by, &request.reads).await?;
         let has_reads = reads::write(&self.0, &by, request.reads, request.lost_reads).await?;
         Ok(Response::new(v1::ReportReply { has_reads }))
     }

@@ -18,7 +18,9 @@ use crate::rollouts::{ObservedRollout, Purpose, SERVICES_PER_POLL, observe, sani
 
 /// A stream of commands must not make the leader go through all rollouts after each one.
 const COALESCE_DELAY: Duration = Duration::from_millis(50);
-/// The poll interval while replicas restart.
+/// The poll interval just after a change, until its nodes have it.
+const DELIVERY_INTERVAL: Duration = Duration::from_millis(10);
+/// The poll interval while replicas restart or are notified.
 const RESTART_INTERVAL: Duration = Duration::from_millis(250);
 /// The poll interval while the service is only watched.
 const WATCH_INTERVAL: Duration = Duration::from_secs(2);
@@ -89,12 +91,15 @@ pub(crate) async fn lead_rollouts(manager: Arc<Manager>, by: Authorized<OwnWork>
 fn due_services(state: &State, schedule: &mut Schedule) -> Vec<ServiceId> {
     let now = Instant::now();
     schedule.retain(|id, next| {
-        state.rollouts().get(id).is_some_and(|rollout| rollout.change.revision == next.change)
+        state.rollouts().get(id).is_some_and(|rollout| {
+            rollout.change.revision == next.change && !rollout.progress.is_dormant
+        })
     });
-    for (id, rollout) in state.rollouts() {
+    for (id, rollout) in state.rollouts().iter().filter(|(_, rollout)| !rollout.progress.is_dormant)
+    {
         schedule.entry(*id).or_insert_with(|| {
             let is_restarting =
-                state.services().get(id).is_some_and(|service| service.spec.is_paced());
+                state.services().get(id).is_some_and(|service| state.paces(&service.spec));
             // The first poll of a large service must not slow down the delivery of its change.
             let delay = if is_restarting {
                 Duration::ZERO
@@ -127,7 +132,7 @@ async fn advance(
             return None;
         }
         let assessment = assess(state, service, rollout, observation);
-        Some((assessment, service.spec.is_paced(), load_factor(state, service.id)))
+        Some((assessment, state.paces(&service.spec), load_factor(state, service.id)))
     })?;
     let Assessment { mut progress, phase, is_finished, .. } = assessment;
     if progress.pause.is_none() {
@@ -142,11 +147,14 @@ async fn advance(
         return Some(Step::Record(update.into()));
     }
 
-    let is_idle =
-        Duration::from_nanos(observation.now.0.saturating_sub(progress.active_at.0)) > WATCH_PERIOD;
+    let is_idle = observation.now.since(progress.active_at) > WATCH_PERIOD;
     let is_restarting =
         is_paced && !is_idle && matches!(phase, Phase::Waiting(_) | Phase::Unanswered(_));
-    let interval = if is_restarting {
+    let is_delivering = matches!(phase, Phase::Unanswered(_))
+        && observation.now.since(rollout.change.at) < RESTART_INTERVAL;
+    let interval = if is_restarting && is_delivering {
+        DELIVERY_INTERVAL
+    } else if is_restarting {
         RESTART_INTERVAL
     } else if is_idle {
         IDLE_INTERVAL

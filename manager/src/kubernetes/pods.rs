@@ -27,6 +27,7 @@ pub(crate) enum PodLookup {
 pub(crate) struct PodStatus {
     pub(crate) is_job: bool,
     pub(crate) has_controller: bool,
+    pub(crate) has_probe: bool,
     pub(crate) is_ready: bool,
     /// When it last became ready, or stopped being so.
     pub(crate) since: Timestamp,
@@ -103,6 +104,8 @@ fn status(pod: &Value) -> PodStatus {
         // The eviction of a static pod's mirror stops nothing.
         has_controller: items(&pod["metadata"]["ownerReferences"])
             .any(|owner| owner["controller"] == true && owner["kind"] != "Node"),
+        has_probe: items(&pod["spec"]["containers"])
+            .any(|container| container["readinessProbe"].is_object()),
         is_ready: ready["status"] == "True",
         since,
         is_past_start: waiting == Some("CrashLoopBackOff")

@@ -1,7 +1,9 @@
 //! Converts the answers of nodes for `keyhole_evidence`, and back.
 
+use std::time::Duration;
+
 use keyhole_domain::{HoldKind, Timestamp, Version};
-use keyhole_evidence::{Process, SecretReport, ServiceRead, TaskReads, UnknownVersion};
+use keyhole_evidence::{Process, Reader, SecretReport, ServiceRead, TaskReads, UnknownVersion};
 use keyhole_proto::v1;
 use keyhole_wire::records::{hold_kind_from_proto, hold_kind_to_proto};
 
@@ -31,6 +33,14 @@ pub(super) fn reads_in(reads: &v1::SecretReads) -> TaskReads {
         last_read: Version::new(reads.version),
         processes: reads.holders.iter().map(process_in).collect(),
         is_checked: reads.checked,
+        readers: reads
+            .readers
+            .iter()
+            .map(|reader| Reader {
+                process: process_in(reader),
+                age: reader.age.map(Duration::from_nanos),
+            })
+            .collect(),
     }
 }
 
@@ -61,5 +71,6 @@ pub(crate) fn process_out(process: &Process) -> Option<v1::Holder> {
         kind: hold_kind_to_proto(process.kind).into(),
         more: process.more,
         doubt: v1::Doubt::None.into(),
+        age: None,
     })
 }

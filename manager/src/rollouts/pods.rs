@@ -4,7 +4,7 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use futures::stream::{self, StreamExt, TryStreamExt};
 use keyhole_domain::{OnRotate, Pod, TaskId, Timestamp};
-use keyhole_evidence::rollout::{Health, Observation, Replica};
+use keyhole_evidence::rollout::{ExitStatus, Health, Observation, Replica};
 use keyhole_state::Platform;
 
 use super::{ObservedRollout, sanitize};
@@ -27,23 +27,45 @@ pub(super) async fn add_statuses(
         .as_ref()
         .ok_or_else(|| "this manager does not run in Kubernetes".to_owned());
     for ObservedRollout { rollout, observation, .. } in rollouts {
-        let (pods, evicts) = manager.view(by, |state| {
+        let (pods, ended, evicts) = manager.view(by, |state| {
             let spec = state.services().get(&rollout.service).map(|service| &service.spec);
-            let running = state.tasks_of_service(rollout.service).filter(|task| task.end.is_none());
-            let pods: BTreeMap<TaskId, Pod> =
-                running.filter_map(|task| Some((task.id, task.pod.clone()?))).collect();
+            // A job's task ends with its run, but Kubernetes keeps the pod.
+            let exited: BTreeSet<TaskId> = observation
+                .exits
+                .iter()
+                .filter(|exit| {
+                    exit.status != ExitStatus::Stopped
+                        && exit.receipt.revision >= rollout.change.revision
+                })
+                .map(|exit| exit.id.task)
+                .collect();
+            let mut pods = BTreeMap::new();
+            let mut ended = BTreeSet::new();
+            for task in state.tasks_of_service(rollout.service) {
+                let Some(pod) = &task.pod else { continue };
+                if task.end.is_some() {
+                    ended.insert(task.id);
+                }
+                if task.end.is_none() || exited.contains(&task.id) {
+                    pods.insert(task.id, pod.clone());
+                }
+            }
             if spec.is_some_and(|spec| !spec.pods.is_empty()) {
                 // Somebody has deleted the other pods, so their exits were deliberate.
                 observation.exits.retain(|exit| pods.contains_key(&exit.id.task));
                 observation.replicas.retain(|replica| pods.contains_key(&replica.id.task));
             }
-            (pods, spec.and_then(|spec| spec.on_rotate()) == Some(OnRotate::Restart))
+            (pods, ended, spec.and_then(|spec| spec.on_rotate()) == Some(OnRotate::Restart))
         });
         if let Ok(client) = api
             && let Err(error) = add_pod_statuses(client, &pods, evicts, observation).await
         {
             api = Err(sanitize(&error.to_string()));
         }
+        observation.replicas.retain(|replica| !ended.contains(&replica.id.task));
+        observation
+            .exits
+            .retain(|exit| exit.id.platform == Platform::Job || !ended.contains(&exit.id.task));
         if let Err(reason) = &api {
             observation.exits.retain(|exit| !pods.contains_key(&exit.id.task));
             for replica in observation
@@ -113,6 +135,7 @@ async fn add_pod_statuses(
 
 fn set_health(replica: &mut Replica, status: &PodStatus) {
     let since = Timestamp(status.since.0 + SECOND_NANOS).min(replica.observed_at);
+    replica.is_checked = status.has_probe;
     if status.is_ready {
         // The node notices a container's exit before Kubernetes does.
         replica.health_since = since.max(replica.health_since);

@@ -3,9 +3,12 @@
 //! Invariant: a node reports only on its own tasks, and only for a service that it has run.
 
 use std::os::unix::process::ExitStatusExt;
+use std::time::Duration;
 
-use keyhole_domain::{NodeId, Timestamp};
-use keyhole_evidence::rollout::{Exit, ExitStatus, FailedRestart, Health, Receipt, Replica};
+use keyhole_domain::{NodeId, Timestamp, ValueKey, Version};
+use keyhole_evidence::rollout::{
+    Exit, ExitStatus, FailedRestart, Health, Receipt, Replica, WorkerFailures,
+};
 use keyhole_proto::v1;
 use keyhole_state::{Platform, ReplicaRef, State};
 
@@ -48,6 +51,13 @@ pub(super) fn add_report(
     };
     for replica in &report.replicas {
         let Some((id, started_at, receipt)) = run_in(&replica.run) else { continue };
+        let worker_failures = replica.worker_failures.iter().map(|failures| WorkerFailures {
+            program: sanitize(&failures.program),
+            count: failures.count,
+            first_at: local_time(failures.first_at),
+            last_at: local_time(failures.last_at),
+            status: wait_status_in(failures.status),
+        });
         seen.replicas.push(Replica {
             id,
             started_at,
@@ -58,11 +68,23 @@ pub(super) fn add_report(
             detail: replica.detail.as_deref().map(sanitize),
             is_outdated: replica.is_outdated,
             has_read: replica.has_read,
+            first_read_after: replica.first_read_after.map(Duration::from_nanos),
+            is_checked: replica.is_checked,
+            awaits_notification: replica.awaits_notification,
+            refusal: replica.refusal.as_deref().map(sanitize),
+            worker_failures: worker_failures.collect(),
         });
+    }
+    for (program, since) in &report.failing_since {
+        let earliest = seen.failing_since.entry(sanitize(program)).or_insert(local_time(*since));
+        *earliest = local_time(*since).min(*earliest);
     }
     for exit in report.exits.iter().take(MAX_EXITS) {
         let Some((id, started_at, receipt)) = run_in(&exit.run) else { continue };
-        let v1::ExitReport { at, is_restarted, can_start, .. } = *exit;
+        let v1::ExitReport { at, is_restarted, can_start, is_removed, .. } = *exit;
+        let values = exit.versions.iter().filter_map(|(id, number)| {
+            Some(ValueKey { secret: id.parse().ok()?, version: Version::new(*number)? })
+        });
         seen.exits.push(Exit {
             id,
             started_at,
@@ -71,6 +93,8 @@ pub(super) fn add_report(
             status: status_in(exit),
             is_restarted,
             can_start,
+            is_removed,
+            active_with: exit.is_active.then(|| values.collect()),
         });
     }
     for v1::FailedOrder { order, why } in &report.failed_orders {
@@ -109,8 +133,16 @@ fn status_in(exit: &v1::ExitReport) -> ExitStatus {
     if exit.is_out_of_memory {
         return ExitStatus::OutOfMemory;
     }
-    let status = exit.status.map(std::process::ExitStatus::from_raw);
-    match (status.and_then(|status| status.code()), status.and_then(|status| status.signal())) {
+    match exit.status.map_or(ExitStatus::Unknown, wait_status_in) {
+        // SIGKILL, as the kernel reports it and as a shell does.
+        ExitStatus::Signal(9) | ExitStatus::Code(137) if exit.is_unasked => ExitStatus::Killed,
+        status => status,
+    }
+}
+
+fn wait_status_in(raw: i32) -> ExitStatus {
+    let status = std::process::ExitStatus::from_raw(raw);
+    match (status.code(), status.signal()) {
         (Some(code), _) => ExitStatus::Code(code),
         (None, Some(signal)) => ExitStatus::Signal(signal),
         (None, None) => ExitStatus::Unknown,

@@ -231,6 +231,9 @@ impl State {
             Command::ConfirmRevocations { node, revision } => {
                 self.confirm_revocations(*node, *revision)
             }
+            Command::WakeRollouts { services, read_at, .. } => {
+                Ok(self.wake_rollouts(services, *read_at, context.at))
+            }
             Command::ForgetCache { node, revision, services } => {
                 self.forget_cache(*node, *revision, services)
             }

@@ -161,7 +161,8 @@ impl State {
             rejected,
             on_rotate,
             is_canary,
-            is_held: self.blocking_mismatch(service).is_some(),
+            is_held: self.blocking_mismatch(service).is_some()
+                || (on_rotate.is_some() && self.paces_notifications(task.node)),
         })
     }
 

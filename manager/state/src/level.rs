@@ -74,6 +74,7 @@ fn required_level(command: &Command) -> Option<(u32, String)> {
         Command::ForgetCache { .. } => (4, "the record of a node's cache"),
         Command::SetExpiry { .. } => (4, "a change of an expiry date"),
         Command::RollbackSecrets { .. } => (3, "a rollback of several secrets"),
+        Command::WakeRollouts { .. } => (4, "the record of a late first read"),
         Command::UpdateRollouts { .. } => (3, "a rollout"),
         Command::NoteLevel { .. } => (1, "the level of a node"),
         // The commands of level 0. This list is complete, and never grows.

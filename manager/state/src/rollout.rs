@@ -8,15 +8,19 @@
 mod track;
 
 use std::collections::{BTreeMap, BTreeSet};
+use std::time::Duration;
 
 use keyhole_domain::{
-    NodeId, OnRotate, Revision, SecretId, ServiceId, TaskId, Timestamp, Version, first_release,
-    min_level,
+    NodeId, OnRotate, Revision, SecretId, ServiceId, TaskId, Timestamp, ValueKey, Version,
+    first_release, min_level,
 };
 
 pub(crate) use self::track::VersionSwitches;
 use crate::apply::CommandEffects;
 use crate::{Command, Outcome, Rejection, RowKey, Service, ServiceSpec, State};
+
+/// The time of a read is by the clock of its node.
+const CLOCK_MARGIN: Duration = Duration::from_secs(60);
 
 /// The rollout of one service, from cluster level 3 on.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -73,6 +77,10 @@ pub struct RolloutProgress {
     pub judged_until: Timestamp,
     /// How many nodes and tasks cannot get the change now.
     pub skipped: u32,
+    /// Whether the service has run with the latest change. From level 4 on, the rollout waits for that.
+    pub has_run: bool,
+    /// Whether it waits for nothing else. No node is then polled until one reports a read.
+    pub is_dormant: bool,
 }
 
 /// What runs a replica, and so how it is restarted.
@@ -104,10 +112,10 @@ pub struct ReplicaRef {
     pub platform: Platform,
 }
 
-/// A restart whose successor is not yet proven healthy.
+/// A restart or a notification whose result is not yet proven healthy.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Restart {
-    /// The run that is replaced.
+    /// The run that is replaced or notified.
     pub replica: ReplicaRef,
     /// Only a task that was claimed after this log index can be a successor under another name.
     pub since: u64,
@@ -115,6 +123,8 @@ pub struct Restart {
     pub change: u64,
     /// Why the platform refused the restart.
     pub refusal: Option<String>,
+    /// How long the run took from its start to its first read, from level 4 on.
+    pub first_read_millis: Option<u64>,
 }
 
 /// Why a replica does not count as healthy with a change.
@@ -135,9 +145,11 @@ pub enum FindingKind {
     Crashed,
     /// It is in a crash loop.
     KeepsExiting,
+    /// It is a job, and the first to run with the change. From level 4 on.
+    FirstRunFailed,
     /// The platform could not restart it, or it has stopped again.
     RestartFailed,
-    /// Kubernetes refuses its eviction.
+    /// Kubernetes refuses its eviction, or its node cannot notify it.
     Refused,
     /// It has stopped, and nothing runs in its place.
     Missing,
@@ -145,7 +157,7 @@ pub enum FindingKind {
     Unhealthy,
     /// It has not read the new version.
     Unread,
-    /// It is to be restarted, and still runs.
+    /// Its restart or notification is ordered, and has not happened yet.
     Stopping,
     /// It is healthy, but not yet for the monitor period.
     Monitored,
@@ -179,8 +191,8 @@ impl ServiceSpec {
         self.labels.value(OnRotate::LABEL)?.parse().ok()
     }
 
-    /// Whether a new version interrupts the service's programs, so that the leader paces it.
-    pub fn is_paced(&self) -> bool {
+    /// Whether a new version interrupts the service's programs.
+    pub fn restarts(&self) -> bool {
         self.on_rotate().is_some_and(OnRotate::is_restart)
     }
 }
@@ -244,6 +256,57 @@ impl State {
             && self.nodes.get(&node).is_some_and(|node| node.level >= min_level::ROLLOUTS)
     }
 
+    /// Whether the leader decides when each task of such a service learns of a change.
+    pub fn paces(&self, spec: &ServiceSpec) -> bool {
+        spec.restarts()
+            || (self.level >= min_level::PACED_NOTIFICATIONS && spec.on_rotate().is_some())
+    }
+
+    /// Whether a node leaves signals and reloads to the leader. Any other node sends them by itself.
+    pub fn paces_notifications(&self, node: NodeId) -> bool {
+        let node_level = self.nodes.get(&node).map_or(0, |node| node.level);
+        self.level.min(node_level) >= min_level::PACED_NOTIFICATIONS
+    }
+
+    /// Whether a dormant rollout waits for this read by a service on a node.
+    pub fn awaits_read(&self, node: NodeId, service: &Service, value: ValueKey) -> bool {
+        self.rollouts.get(&service.id).is_some_and(|rollout| {
+            rollout.progress.is_dormant && rollout.secrets.contains(&value.secret)
+        }) && self.nodes.get(&node).is_some_and(|node| node.served.contains(&service.id))
+            && self.is_granted_version(service, value)
+    }
+
+    /// Whether a new task of the service would get this version.
+    pub fn is_granted_version(&self, service: &Service, value: ValueKey) -> bool {
+        let current = self.secrets.get(&value.secret).map(|secret| secret.current);
+        service.live_grants().any(|grant| {
+            grant.secret == value.secret && grant.pinned.or(current) == Some(value.version)
+        })
+    }
+
+    pub(crate) fn wake_rollouts(
+        &mut self,
+        services: &[ServiceId],
+        read_at: Timestamp,
+        now: Timestamp,
+    ) -> CommandEffects {
+        let mut effects = CommandEffects::rows([], Outcome::Done);
+        for id in services {
+            if let Some(Rollout { progress, index, .. }) = self.rollouts.get_mut(id)
+                && progress.is_dormant
+            {
+                progress.is_dormant = false;
+                progress.active_at = now;
+                // What has failed before the read has not failed because of it.
+                let before_read = read_at.min(now).saturating_sub(CLOCK_MARGIN);
+                progress.judged_until = progress.judged_until.max(before_read);
+                *index = self.index;
+                effects.rows.insert(RowKey::Rollout(*id));
+            }
+        }
+        effects
+    }
+
     /// Why rollouts cannot restart and judge all running tasks of a service, if they cannot.
     pub fn rollout_gap(&self, service: ServiceId) -> Option<String> {
         let mut running = self.tasks.by_service(service).filter(|task| task.end.is_none());
@@ -259,7 +322,7 @@ impl State {
     /// The commands that begin the rollouts which a cluster has missed below level 3. That level has
     /// no command for this, but the claim of a running task makes the leader look for old versions.
     pub fn resume_suspended_restarts(&self) -> Vec<Command> {
-        let paced = self.services.values().filter(|service| service.spec.is_paced());
+        let paced = self.services.values().filter(|service| service.spec.restarts());
         let running =
             |service: &Service| self.tasks.by_service(service.id).find(|task| task.end.is_none());
         let claims = paced.filter_map(running).map(|task| Command::ClaimTask {

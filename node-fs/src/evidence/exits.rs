@@ -4,20 +4,26 @@
 //! Invariant: a process that a worker has watched is watched by the next one, or is recorded as
 //! exited.
 
+mod first_read;
+mod legacy;
 mod persist;
+mod sudden;
+mod workers;
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::time::Duration;
 
-use keyhole_domain::{TaskId, Timestamp};
-use keyhole_view::readers::ProcessId;
+use keyhole_domain::{TaskId, Timestamp, ValueKey};
+use keyhole_view::readers::{ProcessId, WorkerFailures};
 use parking_lot::Mutex;
 use serde::{Deserialize, Serialize};
 use tokio::runtime::Handle;
 use tokio::sync::Notify;
 
+pub use self::legacy::SavedCrashWatches;
 pub use self::persist::SavedExits;
+pub use self::sudden::ReceivedVersions;
 use crate::evidence::workload::Workload;
 use crate::kernel::cgroups::CgroupRoot;
 use crate::kernel::clock::now;
@@ -71,6 +77,9 @@ pub struct Exit {
     pub report: Option<Vec<u8>>,
     /// Whether its unit or container has run since.
     pub is_replaced: bool,
+    /// Saved apart from the other fields, which are those of format 1.
+    #[serde(skip)]
+    pub versions: ReceivedVersions,
 }
 
 /// The watched processes of all tasks, and their recent exits.
@@ -87,6 +96,12 @@ pub struct ExitLog {
 #[derive(Debug, Default)]
 struct Table {
     receipts: BTreeMap<TaskId, Receipt>,
+    versions: BTreeMap<TaskId, ReceivedVersions>,
+    /// The tasks whose main process is being searched for.
+    searching: BTreeSet<TaskId>,
+    /// The workers that are watched, each with its main process.
+    workers: BTreeMap<ProcessId, ProcessId>,
+    worker_failures: WorkerFailures,
     watched: BTreeMap<WatchKey, (Run, Option<Arc<ProcessHandle>>)>,
     /// The oldest comes first.
     exits: Vec<Exit>,
@@ -109,9 +124,32 @@ impl ExitLog {
 
     /// Records that a task receives a version now.
     pub fn record_receipt(&self, task: TaskId) {
-        let receipt = Receipt { revision: self.revision(), at: now() };
-        self.table.lock().receipts.insert(task, receipt);
+        self.raise_receipt(task, self.revision());
+    }
+
+    /// Records that the leader tests the change with this log index on a task. A retry changes no file,
+    /// so the node never shows its revision.
+    pub fn record_order(&self, task: TaskId, change: u64) {
+        let (incarnation, _) = self.revision();
+        if self.receipt(task).is_none_or(|receipt| receipt.revision < (incarnation, change)) {
+            self.raise_receipt(task, (incarnation, change));
+        }
+    }
+
+    fn raise_receipt(&self, task: TaskId, revision: (u64, u64)) {
+        let mut table = self.table.lock();
+        let receipt = table.receipts.entry(task).or_default();
+        *receipt = Receipt { revision: revision.max(receipt.revision), at: now() };
         self.changed.notify_one();
+    }
+
+    /// Records the values for which a task is about to be notified or restarted.
+    pub fn record_versions(&self, task: TaskId, values: BTreeSet<ValueKey>) {
+        let view = self.updater.published_view().view();
+        let mut table = self.table.lock();
+        for file in view.files(task).filter(|file| values.contains(&file.value)) {
+            table.versions.entry(task).or_default().add(file.value, file.shown, now());
+        }
     }
 
     /// Whether the node has shown another revision since the task's last receipt.
@@ -167,11 +205,18 @@ impl ExitLog {
     /// The exits of the wanted services, including every watched process that exited before this
     /// call.
     pub fn recent(&self, is_wanted: impl Fn(&str) -> bool) -> Vec<Exit> {
+        self.collect_exits(|_, run| is_wanted(&run.service));
+        let table = self.table.lock();
+        table.exits.iter().filter(|exit| is_wanted(&exit.run.service)).cloned().collect()
+    }
+
+    /// Records the exits of these runs that their watches have not noticed yet.
+    fn collect_exits(&self, is_wanted: impl Fn(&Table, &Run) -> bool) {
         let table = self.table.lock();
         let watched: Vec<_> = table
             .watched
             .iter()
-            .filter(|(_, (run, _))| is_wanted(&run.service))
+            .filter(|(_, (run, _))| is_wanted(&table, run))
             .filter_map(|(key, (_, process))| Some((*key, process.clone()?)))
             .collect();
         drop(table);
@@ -180,13 +225,6 @@ impl ExitLog {
                 self.record(key, process.exit_status());
             }
         }
-        self.table
-            .lock()
-            .exits
-            .iter()
-            .filter(|exit| is_wanted(&exit.run.service))
-            .cloned()
-            .collect()
     }
 
     /// Stores what the platform has reported about an exit.
@@ -223,7 +261,8 @@ impl ExitLog {
         let at = now();
         if run.is_ordered || at.0.saturating_sub(receipt.at.0) < WATCH_NANOS {
             let started_at = started_at(run.process);
-            table.push(Exit {
+            let versions = table.versions.get(&run.task).cloned().unwrap_or_default();
+            let mut exit = Exit {
                 run,
                 started_at,
                 at,
@@ -231,19 +270,30 @@ impl ExitLog {
                 receipt,
                 report: None,
                 is_replaced: false,
-            });
+                versions,
+            };
+            if !exit.is_sudden() {
+                exit.versions.forget_if_many();
+            }
+            table.push(exit);
         }
         self.changed.notify_one();
     }
 }
 
 impl Table {
+    fn watched_processes(&self, task: TaskId) -> impl Iterator<Item = ProcessId> {
+        let keys = self.watched.range((task, ProcessId::UNKNOWN)..).map(|(key, _)| *key);
+        keys.take_while(move |(owner, _)| *owner == task).map(|(_, process)| process)
+    }
+
     fn exit_mut(&mut self, key: WatchKey) -> Option<&mut Exit> {
         self.exits.iter_mut().find(|exit| (exit.run.task, exit.run.process) == key)
     }
 
     /// Adds an exit, and evicts another if a limit is reached. Finished jobs must not evict a
-    /// crash, and a crash loop must not evict the restart that began it.
+    /// crash, and a crash loop must not evict the restart that began it. A unit may stay active after
+    /// its exit, so it outlasts the countless containers.
     fn push(&mut self, new: Exit) {
         let is_same_workload = |exit: &Exit| {
             (&exit.run.service, &exit.run.workload, exit.run.is_ordered)
@@ -257,9 +307,11 @@ impl Table {
                 .iter()
                 .enumerate()
                 .filter(|(_, exit)| !is_workload_full || is_same_workload(exit));
-            if let Some((position, _)) =
-                candidates.min_by_key(|(_, exit)| exit.run.is_ordered || exit.status != Some(0))
-            {
+            let least_important = candidates.min_by_key(|(_, exit)| {
+                let is_unit = matches!(exit.run.workload, Workload::Unit(_));
+                (exit.run.is_ordered || exit.status != Some(0), is_unit)
+            });
+            if let Some((position, _)) = least_important {
                 self.exits.remove(position);
             }
         }

@@ -1,10 +1,11 @@
 //! Reports the health of a service's replicas to the managers, and carries out the leader's
-//! restarts.
+//! restarts and notifications.
 //!
 //! Invariant: only this module's own threads wait for systemd or an engine, and they hold no lock
 //! meanwhile. So a platform that hangs delays no read and no mount.
 
 mod exits;
+mod notifications;
 mod platforms;
 mod replicas;
 mod restarts;
@@ -26,8 +27,8 @@ use self::platforms::Platforms;
 use self::replicas::{HealthHistory, ReplicaSearch};
 use self::restarts::RestartOrders;
 pub use self::restarts::SetRestarting;
-use crate::evidence::crash_watcher::CrashWatcher;
-use crate::evidence::exits::Receipt;
+use crate::evidence::exits::{ExitLog, Receipt};
+use crate::evidence::notifier::Notifier;
 use crate::evidence::readers::ReaderTracker;
 use crate::kernel::cgroups::CgroupRoot;
 use crate::kernel::clock::now;
@@ -73,7 +74,8 @@ pub struct HealthSources {
     /// Who has read what.
     pub readers: ReaderTracker,
     /// Which programs have exited.
-    pub crash_watcher: Arc<CrashWatcher>,
+    pub exits: Arc<ExitLog>,
+    pub notifier: Arc<Notifier>,
     /// The socket of the volume plugin, by which the node recognises its Docker engines.
     pub plugin: Option<PathBuf>,
 }
@@ -152,8 +154,7 @@ impl HealthMonitor {
         let mut all_replicas =
             ReplicaSearch::new(sources, &mut platforms, history).replicas(requests);
         // In this order, so that a process that exits meanwhile is in at least one of the lists.
-        let mut all_exits =
-            sources.crash_watcher.exits.recent(|service| requests.contains_key(service));
+        let mut all_exits = sources.exits.recent(|service| requests.contains_key(service));
         // A state from before an exit would make a deliberate stop look like a crash.
         if all_exits.iter().any(|exit| exit.at.0 >= observed_at) {
             platforms.forget_states();
@@ -165,13 +166,14 @@ impl HealthMonitor {
             let report = v1::HealthReport {
                 service: service.clone(),
                 asked_at: 0,
+                failing_since: sources.exits.failing_since(service),
                 observed_at,
                 exits: exits::report(&mut exits, &replicas, &mut platforms),
                 failed_orders: orders.execute(request, &replicas, &exits, &mut platforms, sources),
                 replicas: replicas.into_iter().map(|replica| replica.report).collect(),
             };
             for exit in &exits {
-                sources.crash_watcher.exits.update(exit);
+                sources.exits.update(exit);
             }
             self.surveys.send_modify(|surveys| {
                 surveys.retain(|_, survey| survey.began.elapsed() < REPORT_LIFETIME);

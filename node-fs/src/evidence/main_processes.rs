@@ -35,6 +35,6 @@ pub fn main_process<'a>(roots: impl IntoIterator<Item = (u32, &'a ProcessStat)>)
 }
 
 /// Whether the process is pid 1 in a pid namespace below the node's.
-fn is_namespace_init(pid: u32) -> bool {
+pub fn is_namespace_init(pid: u32) -> bool {
     namespace_pids(pid).is_ok_and(|namespace_pids| matches!(namespace_pids[..], [_, .., 1]))
 }

@@ -22,7 +22,7 @@ use parking_lot::Mutex;
 
 pub use self::version_use::VersionUse;
 pub use self::workload_names::WorkloadNames;
-use crate::evidence::crash_watcher::CrashWatcher;
+use crate::evidence::exits::ExitLog;
 use crate::evidence::members::{MemberSearch, TaskMembers};
 use crate::evidence::reader_journal::JournaledReaders;
 use crate::evidence::reload_history::ReloadHistory;
@@ -41,7 +41,7 @@ pub struct ReaderTracker {
     readers: Arc<Mutex<JournaledReaders>>,
     opens: Arc<Mutex<RecentOpens>>,
     reload_history: Arc<ReloadHistory>,
-    crash_watcher: Arc<CrashWatcher>,
+    exits: Arc<ExitLog>,
     service_reads: Arc<ServiceReads>,
     workload_names: Arc<WorkloadNames>,
     mount: PathBuf,
@@ -50,12 +50,12 @@ pub struct ReaderTracker {
 }
 
 impl ReaderTracker {
-    /// `reload_history` has the versions that programs were notified of, and `crash_watcher`
+    /// `reload_history` has the versions that programs were notified of, and `exits`
     /// whether they survived.
     pub fn new(
         readers: JournaledReaders,
         reload_history: Arc<ReloadHistory>,
-        crash_watcher: Arc<CrashWatcher>,
+        exits: Arc<ExitLog>,
         service_reads: Arc<ServiceReads>,
         workload_names: WorkloadNames,
         mount: PathBuf,
@@ -66,7 +66,7 @@ impl ReaderTracker {
             readers: Arc::new(Mutex::new(readers)),
             opens: Arc::default(),
             reload_history,
-            crash_watcher,
+            exits,
             service_reads,
             workload_names: Arc::new(workload_names),
             mount,
@@ -94,7 +94,7 @@ impl ReaderTracker {
             return;
         }
         if readers.table().is_first_read(&read) {
-            self.crash_watcher.start_on_read(file, process, container);
+            self.exits.record_first_read(file, process, container);
             if let Some(task) = updater.tasks().get(&task) {
                 let last = ServiceRead {
                     incarnation: file.incarnation,
@@ -107,12 +107,14 @@ impl ReaderTracker {
             .table()
             .last_read(task, read.secret)
             .is_some_and(|last| last.value != read.value)
-            && self.crash_watcher.exits.has_older_receipt(task)
+            && self.exits.has_older_receipt(task)
         {
             // After a rollback, a file may come back with its original timestamp.
-            self.crash_watcher.exits.record_receipt(task);
+            self.exits.record_receipt(task);
         }
         readers.apply(&ReadersChange::Read(read, process.clone(), moment()));
+        drop(readers);
+        self.exits.watch_worker(task, process);
     }
 
     /// Rebuilds a lost record of service reads from what the running tasks have read.

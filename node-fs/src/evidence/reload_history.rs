@@ -10,6 +10,7 @@ use std::os::unix::fs::DirBuilderExt;
 use std::path::{Path, PathBuf};
 
 use keyhole_domain::{AssignedTask, OnRotate, TaskId, Timestamp, ValueKey};
+use keyhole_view::readers::ProcessId;
 use parking_lot::Mutex;
 use serde::{Deserialize, Serialize};
 
@@ -21,6 +22,8 @@ const DIR: &str = "told";
 pub struct LastReload {
     pub how: OnRotate,
     pub at: Timestamp,
+    /// The log index of the change for which the leader ordered it.
+    pub change: Option<u64>,
 }
 
 /// The versions that a program knows, by the paths of its files.
@@ -30,6 +33,18 @@ struct Entry {
     /// How the program was notified, and when.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     last: Option<(String, u64)>,
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    change: Option<u64>,
+    /// The containers that share the task, and have not been notified of `files` yet.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    waiting: Vec<ProcessId>,
+}
+
+impl Entry {
+    fn differs_from(&self, task: &AssignedTask) -> bool {
+        files(task)
+            .any(|(target, value)| self.files.get(&target).is_some_and(|known| *known != value))
+    }
 }
 
 /// The versions that each program was notified of.
@@ -98,10 +113,23 @@ impl ReloadHistory {
             .collect()
     }
 
-    /// Records that the task's program was notified of its current files.
-    pub fn record(&self, task: &AssignedTask, reload: LastReload) {
+    /// Whether this main process has yet to be notified of the task's files.
+    pub fn awaits(&self, task: &AssignedTask, main: ProcessId) -> bool {
+        let entries = self.entries.lock();
+        entries
+            .get(&task.id)
+            .is_some_and(|entry| entry.waiting.contains(&main) || entry.differs_from(task))
+    }
+
+    /// Records that the task's programs were notified of its current files, except for `others`.
+    pub fn record(&self, task: &AssignedTask, reload: LastReload, others: &[ProcessId]) {
         let mut entries = self.entries.lock();
         let entry = entries.entry(task.id).or_default();
+        if entry.differs_from(task) {
+            entry.waiting = others.to_vec();
+        }
+        entry.waiting.retain(|main| others.contains(main));
+        entry.change = reload.change;
         entry.files.extend(files(task));
         entry.last = Some((reload.how.to_string(), reload.at.0));
         self.write(task.id, entry);
@@ -110,8 +138,9 @@ impl ReloadHistory {
     /// `None` if the task's program was never notified.
     pub fn last(&self, task: TaskId) -> Option<LastReload> {
         let entries = self.entries.lock();
-        let (how, at) = entries.get(&task)?.last.as_ref()?;
-        Some(LastReload { how: how.parse().ok()?, at: Timestamp(*at) })
+        let entry = entries.get(&task)?;
+        let (how, at) = entry.last.as_ref()?;
+        Some(LastReload { how: how.parse().ok()?, at: Timestamp(*at), change: entry.change })
     }
 
     /// Forgets the tasks for which `keep` is false.
@@ -193,7 +222,7 @@ mod tests {
     #[test]
     fn a_program_is_notified_once_per_version_even_across_restarts() {
         let dir = tempfile::tempdir().unwrap();
-        let reload = LastReload { how: OnRotate::Reload, at: Timestamp(7) };
+        let reload = LastReload { how: OnRotate::Reload, at: Timestamp(7), change: Some(3) };
         let open = || ReloadHistory::open(dir.path());
         assert!(!open().is_outdated(&task(&[("a", 1)])), "it starts with this version");
         assert!(!open().is_outdated(&task(&[("a", 1), ("bb", 4)])), "a file that it never had");
@@ -204,13 +233,29 @@ mod tests {
         let pending: Vec<u64> =
             open().pending(&next).iter().map(|value| value.version.get()).collect();
         assert_eq!(pending, [2]);
-        open().record(&next, reload);
+        open().record(&next, reload, &[]);
         assert!(!open().is_outdated(&next));
         assert_eq!(open().last(next.id), Some(reload));
         assert!(!open().is_outdated(&task(&[])), "a task on a drained node has no files");
         assert!(open().is_outdated(&task(&[("a", 1)])), "a rollback");
         open().retain(|_| false);
         assert!(!open().is_outdated(&task(&[("a", 3)])), "the task of another program");
+    }
+
+    #[test]
+    fn containers_that_share_a_task_are_notified_separately() {
+        let dir = tempfile::tempdir().unwrap();
+        let open = || ReloadHistory::open(dir.path());
+        let reload = LastReload { how: OnRotate::Reload, at: Timestamp(7), change: None };
+        let mains @ [first, second] = [1, 2].map(|pid| ProcessId { pid, start: 1 });
+        open().is_outdated(&task(&[("a", 1)]));
+        let next = task(&[("a", 2)]);
+        let waiting = || mains.map(|main| open().awaits(&next, main));
+        assert_eq!(waiting(), [true, true]);
+        open().record(&next, reload, &[second]);
+        assert_eq!(waiting(), [false, true]);
+        open().record(&next, reload, &[first]);
+        assert_eq!(waiting(), [false, false]);
     }
 
     #[test]

@@ -8,7 +8,7 @@ use std::os::unix::net::UnixStream;
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
-use keyhole_domain::Timestamp;
+use keyhole_domain::{OnRotate, Timestamp, Verdict};
 use rustix::net::{AddressFamily, SocketAddrUnix, SocketFlags, SocketType};
 use serde::Deserialize;
 
@@ -20,6 +20,8 @@ const MAX_ANSWER_BYTES: u64 = 16 << 20;
 const NANOS_PER_SECOND: u64 = 1_000_000_000;
 /// A stop may take this many seconds between its signal and the exit.
 const STOP_SECONDS: u64 = 60;
+/// `docker kill` with one of these asks for no stop.
+const RELOAD_SIGNALS: [i32; 3] = [libc::SIGHUP, libc::SIGUSR1, libc::SIGUSR2];
 
 /// A container, as its engine describes it.
 #[derive(Debug, Clone, Default, Deserialize)]
@@ -61,6 +63,8 @@ pub struct ContainerHealth {
 struct Config {
     labels: Option<BTreeMap<String, String>>,
     stop_timeout: Option<i64>,
+    /// A name or a number; Podman sends a JSON number.
+    stop_signal: serde_json::Value,
 }
 
 #[derive(Debug, Clone, Default, Deserialize)]
@@ -74,6 +78,19 @@ struct HostConfig {
 #[serde(default, rename_all = "PascalCase")]
 struct RestartPolicy {
     name: String,
+}
+
+#[derive(Deserialize)]
+#[serde(rename_all = "PascalCase")]
+struct Event {
+    action: String,
+    actor: EventActor,
+}
+
+#[derive(Deserialize)]
+#[serde(rename_all = "PascalCase")]
+struct EventActor {
+    attributes: BTreeMap<String, String>,
 }
 
 impl Container {
@@ -107,6 +124,19 @@ impl Container {
         ["always", "unless-stopped"].contains(&self.host_config.restart_policy.name.as_str())
     }
 
+    pub fn has_health_check(&self) -> bool {
+        self.state.health.as_ref().is_some_and(|health| !["", "none"].contains(&&*health.status))
+    }
+
+    /// The signal that `docker stop` sends first.
+    pub fn stop_signal(&self) -> i32 {
+        let name = self.config.stop_signal.as_str().unwrap_or("TERM");
+        match format!("signal:{name}").parse() {
+            Ok(OnRotate::Signal(signal)) => signal.number(),
+            _ => name.parse().unwrap_or(libc::SIGTERM),
+        }
+    }
+
     /// Whether it has exited, even if it waits for an automatic restart.
     pub fn is_down(&self) -> bool {
         ["exited", "stopped", "dead", "restarting"].contains(&self.state.status.as_str())
@@ -135,27 +165,41 @@ pub fn answers_ping(socket: &Path) -> bool {
 }
 
 /// Whether the engine has signalled a container shortly before its exit, as `docker stop` does.
-/// Many programs then exit with an error.
+/// Many programs then exit with an error. `stop_signal` is `None` if the container has been removed.
 pub fn was_stopped(
     socket: &Path,
     id: &str,
+    stop_signal: Option<i32>,
     started_at: Timestamp,
     exited_at: Timestamp,
-) -> io::Result<bool> {
+) -> io::Result<Verdict> {
     let since = started_at.0.max(exited_at.0.saturating_sub(STOP_SECONDS * NANOS_PER_SECOND));
     // The engine may log the signal just after the exit. If `until` is in the future, the engine
     // waits for it.
     let until = exited_at.0 + NANOS_PER_SECOND / 10;
     let [since, until] =
         [since, until].map(|at| format!("{}.{:09}", at / NANOS_PER_SECOND, at % NANOS_PER_SECOND));
-    let filters = format!(r#"{{"container":["{id}"],"event":["kill"]}}"#);
+    let filters = format!(r#"{{"container":["{id}"],"event":["kill","die"]}}"#);
     let filters: String = filters.bytes().map(|byte| format!("%{byte:02X}")).collect();
     let events = call(
         socket,
         &format!("GET /events?since={since}&until={until}&filters={filters}"),
         INSPECT_TIMEOUT,
     )?;
-    Ok(!events.trim().is_empty())
+    // An engine forgets its events when it restarts, so only the exit's own event shows that none is lost.
+    let mut verdict = Verdict::Unknown;
+    for event in events.lines().filter_map(|line| serde_json::from_str::<Event>(line).ok()) {
+        let signal = event.actor.attributes.get("signal").and_then(|number| number.parse().ok());
+        let is_reload = signal
+            .zip(stop_signal)
+            .is_some_and(|(sent, stop)| sent != stop && RELOAD_SIGNALS.contains(&sent));
+        if event.action == "die" {
+            verdict = Verdict::No;
+        } else if !is_reload {
+            return Ok(Verdict::Yes);
+        }
+    }
+    Ok(verdict)
 }
 
 /// Sends a method and a path, and returns the body of the answer.

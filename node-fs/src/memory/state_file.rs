@@ -24,6 +24,11 @@ pub trait StateContent: Serialize + DeserializeOwned {
 
     /// Reads the file that release 0.3 wrote, which has no marker.
     fn from_release_0_3(bytes: &[u8]) -> Option<Self>;
+
+    /// Reads the content of a file with a lower format number.
+    fn from_older_format(_format: u32, _body: &[u8]) -> Option<Self> {
+        None
+    }
 }
 
 /// The result of reading a [`StateFile`].
@@ -88,10 +93,13 @@ pub fn decode<T: StateContent>(bytes: &[u8]) -> Option<T> {
     };
     let (format, rest) = rest.split_first_chunk()?;
     let (checksum, body) = rest.split_first_chunk::<32>()?;
-    if u32::from_le_bytes(*format) != T::FORMAT || Sha256::digest(body)[..] != *checksum {
+    if Sha256::digest(body)[..] != *checksum {
         return None;
     }
-    decode_exact(body)
+    match u32::from_le_bytes(*format) {
+        format if format == T::FORMAT => decode_exact(body),
+        format => T::from_older_format(format, body),
+    }
 }
 
 /// Decodes postcard, and rejects trailing bytes.

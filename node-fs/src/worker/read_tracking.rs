@@ -8,8 +8,9 @@ use keyhole_domain::TaskId;
 
 use crate::config::NodeConfig;
 use crate::evidence::audit::{Audit, OpenAttempt};
-use crate::evidence::crash_watcher::CrashWatcher;
+use crate::evidence::exits::ExitLog;
 use crate::evidence::health::HealthSources;
+use crate::evidence::notifier::Notifier;
 use crate::evidence::reader_journal::JournaledReaders;
 use crate::evidence::readers::{ReaderTracker, WorkloadNames};
 use crate::evidence::reload_history::ReloadHistory;
@@ -24,8 +25,8 @@ use crate::tasks::reload::{AwaitedReads, Reloader};
 /// The components that track who has read what.
 pub(super) struct ReadTracking {
     pub(super) readers: ReaderTracker,
-    pub(super) crash_watcher: Arc<CrashWatcher>,
-    history: Arc<ReloadHistory>,
+    pub(super) exits: Arc<ExitLog>,
+    notifier: Arc<Notifier>,
     reads: Arc<AwaitedReads>,
     updater: UpdaterHandle,
 }
@@ -41,17 +42,15 @@ impl ReadTracking {
     ) -> Self {
         let history = Arc::new(ReloadHistory::open(&config.data_dir));
         let reads = Arc::new(AwaitedReads::default());
-        let crash_watcher = CrashWatcher::new(root.clone(), updater.clone(), runtime.clone());
-        crash_watcher.resume(&config.data_dir);
-        crash_watcher.exits.resume(&config.data_dir);
-        runtime.spawn(crash_watcher.exits.clone().save_on_change(config.data_dir.as_path().into()));
-        runtime.spawn(crash_watcher.clone().save_on_change(config.data_dir.as_path().into()));
+        let exits = ExitLog::new(root.clone(), updater.clone(), runtime.clone());
+        exits.resume(&config.data_dir);
+        runtime.spawn(exits.clone().save_on_change(config.data_dir.as_path().into()));
         let service_reads = Arc::new(ServiceReads::open(&config.data_dir));
         runtime.spawn(service_reads.clone().save_on_change());
         let readers = ReaderTracker::new(
             journal,
             history.clone(),
-            crash_watcher.clone(),
+            exits.clone(),
             service_reads,
             WorkloadNames::new(root.clone(), config.volume_plugin.clone()),
             config.mount.clone(),
@@ -59,17 +58,12 @@ impl ReadTracking {
         );
         readers.rebuild_service_reads(&updater.tasks());
         runtime.spawn(readers.clone().prune_periodically(updater.clone()));
-        Self { readers, crash_watcher, history, reads, updater: updater.clone() }
+        let notifier = Arc::new(Notifier::new(root.clone(), history, exits.clone()));
+        Self { readers, exits, notifier, reads, updater: updater.clone() }
     }
 
     pub(super) fn reloader(&self, root: Arc<CgroupRoot>) -> Arc<Reloader> {
-        Reloader::new(
-            root,
-            self.updater.clone(),
-            self.history.clone(),
-            self.reads.clone(),
-            self.crash_watcher.clone(),
-        )
+        Reloader::new(root, self.updater.clone(), self.reads.clone(), self.notifier.clone())
     }
 
     pub(super) fn health_sources(
@@ -81,7 +75,8 @@ impl ReadTracking {
             cgroups,
             updater: self.updater.clone(),
             readers: self.readers.clone(),
-            crash_watcher: self.crash_watcher.clone(),
+            exits: self.exits.clone(),
+            notifier: self.notifier.clone(),
             plugin: config.volume_plugin.clone(),
         }
     }

@@ -8,7 +8,7 @@ use keyhole_domain::NodeId;
 
 use super::service_threads;
 use crate::evidence::audit::Audit;
-use crate::evidence::crash_watcher::CrashWatcher;
+use crate::evidence::exits::ExitLog;
 use crate::evidence::readers::ReaderTracker;
 use crate::memory::registry::write_legacy_list;
 use crate::process::meter::RequestMeter;
@@ -94,8 +94,7 @@ pub(super) async fn exit_on_signal(
         );
     }
     cleanup.audit.reads().save();
-    cleanup.crash_watcher.save(&data_dir);
-    cleanup.crash_watcher.exits.save(&data_dir);
+    cleanup.exits.save(&data_dir);
     cleanup.readers.save_service_reads();
     cleanup.requeue_in_kernel();
     std::process::exit(0);
@@ -105,7 +104,7 @@ pub(super) async fn exit_on_signal(
 pub(super) struct Cleanup {
     pub(super) audit: Audit,
     pub(super) readers: ReaderTracker,
-    pub(super) crash_watcher: Arc<CrashWatcher>,
+    pub(super) exits: Arc<ExitLog>,
     pub(super) node: NodeId,
     pub(super) meter: Arc<RequestMeter>,
     pub(super) waiting: Arc<WaitingRequests>,

@@ -18,6 +18,7 @@
 //! Invariant: when in doubt, a process is assumed to hold a version. A version is forgotten only
 //! when a complete census finds no possible holder.
 
+mod failures;
 mod history;
 mod opens;
 mod process;
@@ -29,6 +30,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use keyhole_domain::{HoldKind, SecretId, TaskId, Timestamp, Version};
 use serde::{Deserialize, Serialize};
 
+pub use failures::{FailureStreak, WorkerFailures, WorkerOutcome, WorkerRead};
 use history::{ProcessTree, SecretHistory};
 pub use opens::RecentOpens;
 pub use process::{KernelMoment, Lineage, Process, ProcessCensus, ProcessId};

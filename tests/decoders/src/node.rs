@@ -11,7 +11,7 @@ use keyhole_manager::ca;
 use keyhole_node_fs::cluster::agent::decode_stream;
 use keyhole_node_fs::cluster::join::IdentityStore;
 use keyhole_node_fs::evidence::audit::UnreportedReads;
-use keyhole_node_fs::evidence::crash_watcher::SavedCrashWatches;
+use keyhole_node_fs::evidence::exits::SavedCrashWatches;
 use keyhole_node_fs::evidence::exits::SavedExits;
 use keyhole_node_fs::evidence::reader_journal::SavedReaders;
 use keyhole_node_fs::evidence::service_reads::SavedServiceReads;

@@ -180,7 +180,7 @@ fn the_state_files_of_release_0_3_are_read() {
     }
     assert!(is_read::<evidence::reader_journal::SavedReaders>());
     assert!(is_read::<evidence::service_reads::SavedServiceReads>());
-    assert!(is_read::<evidence::crash_watcher::SavedCrashWatches>());
+    assert!(is_read::<evidence::exits::SavedCrashWatches>());
     assert!(is_read::<evidence::audit::UnreportedReads>());
 }
 

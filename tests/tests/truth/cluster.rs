@@ -232,7 +232,7 @@ impl Run {
         let signal = [Signal::TERM, Signal::TERM, Signal::KILL][self.rng.below(3)];
         self.transcript.push(format!("  {signal:?}"));
         self.nodes[node].stop(signal);
-        for file in ["readers", "service-reads", "trials", "unreported-reads"] {
+        for file in ["readers", "service-reads", "exits", "unreported-reads"] {
             if self.rng.below(3) == 0 {
                 self.transcript.push(format!("  {file} is damaged"));
                 fs::write(self.nodes[node].data().join(file), "damaged").unwrap();

@@ -11,10 +11,10 @@ pub const UPDATE_OPTIONS: &str = "--update-parallelism or --update-monitor";
 /// Options for the rollouts of a service.
 #[derive(Debug, Args)]
 pub struct UpdateOptions {
-    /// Restart N tasks at a time after a rotation; 0 means all [default: 1]
+    /// Restart or notify N tasks at a time after a rotation; 0 means all [default: 1 for restarts; otherwise one, then all]
     #[arg(long, value_name = "N")]
     update_parallelism: Option<u32>,
-    /// Require a task to stay healthy this long with a new version [default: 5s; 2s without a restart]
+    /// Require a task to stay healthy this long with a new version [default: 5s; 2s if it has not restarted and no other task waits]
     #[arg(long, value_name = "TIME", value_parser = parse_monitor)]
     update_monitor: Option<u64>,
 }

@@ -3,10 +3,9 @@
 //! Invariant: every suggested command is safe to copy blindly. `reads=each-use` would hide a
 //! program that reads only at startup, and a signal kills a program that does not expect it.
 
-use keyhole_domain::{HoldKind, OnRotate, ReadPattern, SecretName};
+use keyhole_domain::{HoldKind, OnRotate, ReadPattern, SecretName, rollback_command, shell_quote};
 use keyhole_proto::v1;
 use keyhole_proto::v1::rollout_info::Phase;
-use keyhole_terminal::text::shell_quote;
 use keyhole_wire::records::hold_kind_from_proto;
 
 use super::readers::{outdated, task_location};
@@ -17,7 +16,7 @@ pub(crate) fn next_steps(secret: &v1::SecretDelivery, rollouts: &[v1::RolloutInf
         let skipped = rollouts.iter().filter_map(|rollout| {
             Some(format!("{}: {}", rollout.service, rollout.restart_warning.as_ref()?))
         });
-        return skipped.chain(lines(secret)).collect();
+        return skipped.chain(lines(secret, rollouts)).collect();
     };
     let service =
         if failed.service.is_empty() { "a service outside your scope" } else { &failed.service };
@@ -29,7 +28,7 @@ pub(crate) fn next_steps(secret: &v1::SecretDelivery, rollouts: &[v1::RolloutInf
 }
 
 /// The advice for the first outdated task. Empty if there is none.
-pub(super) fn lines(secret: &v1::SecretDelivery) -> Vec<String> {
+pub(super) fn lines(secret: &v1::SecretDelivery, rollouts: &[v1::RolloutInfo]) -> Vec<String> {
     let Some((task, reads)) = secret
         .tasks
         .iter()
@@ -39,6 +38,17 @@ pub(super) fn lines(secret: &v1::SecretDelivery) -> Vec<String> {
         return Vec::new();
     };
     let service = &task.service;
+    let rollout = rollouts.iter().find(|rollout| rollout.service == *service);
+    if rollout.is_some_and(|rollout| rollout.phase() == Phase::Held) {
+        return vec![format!(
+            "Do not reload or restart {service} while its certificate does not match its key; see 'keyhole status'."
+        )];
+    }
+    if !task.is_revoked && rollout.is_some_and(|rollout| rollout.is_notifying) {
+        return vec![format!(
+            "Keyhole is notifying the tasks of {service} in turn. Check 'keyhole status' before you reload a task yourself."
+        )];
+    }
     // A restart by hand would take down the replicas that a paused rollout protects.
     if !task.is_revoked && task.on_rotate.parse().is_ok_and(OnRotate::is_restart) {
         return vec![format!(
@@ -50,40 +60,70 @@ pub(super) fn lines(secret: &v1::SecretDelivery) -> Vec<String> {
     let holds = |kind| outdated(task).any(|holder| hold_kind_from_proto(holder) == kind);
     let needs_restart =
         task.is_revoked || holds(HoldKind::InitContainer) || holds(HoldKind::Variable);
-    let action = immediate_action(task, reads, needs_restart);
-    let mut lines =
-        vec![format!("To update {}:", task_location(task)), format!("  now:     {action}")];
+    let is_resolved_by = |pattern: ReadPattern| {
+        outdated(task).all(|holder| !pattern.counts(hold_kind_from_proto(holder)))
+    };
+    let was_reloaded = !needs_restart
+        && outdated(task).all(|holder| {
+            let has_reread =
+                reads.version == task.version && hold_kind_from_proto(holder) == HoldKind::Orphan;
+            reads.told_at > holder.at || has_reread
+        });
+    let can_restart =
+        [&reads.unit, &reads.container, &task.pod].iter().any(|name| !name.is_empty());
+    let is_only_in_children = is_resolved_by(ReadPattern::IgnoreForks);
+    let mut lines = vec![format!("To update {}:", task_location(task))];
+    if !was_reloaded {
+        lines.push(format!("  now:     {}", immediate_action(task, reads, needs_restart)));
+    } else if is_only_in_children {
+        // A server that has rejected the new version, as nginx may, would not start with it.
+        lines.push(
+            "  now:     it was reloaded, so wait for its old workers; do not restart it".to_owned(),
+        );
+    } else {
+        if reads.version != task.version {
+            lines.push(
+                "  wait:    if it reads the file only on demand, until it next does".to_owned(),
+            );
+        }
+        lines.push("  first:   a reload has not helped, so check its log for errors".to_owned());
+        lines.push(format!("  then:    {}", immediate_action(task, reads, true)));
+    }
     if task.is_revoked {
         lines.push(format!(
             "The task no longer gets this secret; see 'keyhole service ps {service}'."
         ));
-    } else if holds(HoldKind::Variable) {
+    } else if holds(HoldKind::Variable) || (was_reloaded && can_restart && !is_only_in_children) {
         lines.push(format!("  always:  keyhole service update --on-rotate restart {service}"));
     }
     if needs_restart {
         return lines;
     }
 
-    if task.on_rotate.is_empty() && reads.unit.is_empty() {
+    let may_add_reload = task.on_rotate.is_empty() && !was_reloaded;
+    if may_add_reload && reads.unit.is_empty() {
         lines.push(
             "  always:  let Keyhole notify it; see --on-rotate in 'keyhole service update --help'"
                 .to_owned(),
         );
-    } else if task.on_rotate.is_empty() {
+    } else if may_add_reload {
         lines.push(format!("  always:  keyhole service update --on-rotate reload {service}"));
         lines.push("If the unit has no ExecReload=, use --on-rotate restart instead.".to_owned());
     }
-    let is_resolved_by = |pattern: ReadPattern| {
-        outdated(task).all(|holder| !pattern.counts(hold_kind_from_proto(holder)))
-    };
-    if is_resolved_by(ReadPattern::IgnoreForks) {
+    if is_only_in_children {
         lines.push(
             "Only child processes have the old version. Check the program's log to confirm that \
              it accepted the new version."
                 .to_owned(),
         );
+        if secret.previous != 0 {
+            let command = rollback_command(&[(&secret.name, secret.previous)]);
+            lines.push(format!(
+                "If it did not, roll back every secret of that change, as in: {command}"
+            ));
+        }
         lines.push(format!(
-            "If the children never use the secret: {}",
+            "If the children never use the secret, unlike the workers of nginx or HAProxy: {}",
             set_reads_command(secret, task, ReadPattern::IgnoreForks)
         ));
     } else if reads.opens_repeatedly && is_resolved_by(ReadPattern::EachUse) {
@@ -133,7 +173,12 @@ mod tests {
     use super::*;
 
     fn advice(reads: v1::SecretReads) -> String {
-        let holders = vec![v1::Holder { version: 1, pid: 5, ..Default::default() }];
+        advice_during(reads, &[])
+    }
+
+    fn advice_during(reads: v1::SecretReads, rollouts: &[v1::RolloutInfo]) -> String {
+        let kind = reads.holders.first().map_or(0, |holder| holder.kind);
+        let holders = vec![v1::Holder { version: 1, pid: 5, kind, ..Default::default() }];
         let task = v1::TaskDelivery {
             service: "web".into(),
             hostname: "box".into(),
@@ -143,8 +188,34 @@ mod tests {
             reads: Some(v1::SecretReads { holders, ..reads }),
             ..Default::default()
         };
-        lines(&v1::SecretDelivery { name: "key".into(), tasks: vec![task], ..Default::default() })
-            .join("\n")
+        lines(
+            &v1::SecretDelivery { name: "key".into(), tasks: vec![task], ..Default::default() },
+            rollouts,
+        )
+        .join("\n")
+    }
+
+    #[test]
+    fn no_reload_is_advised_that_keyhole_holds_back_or_has_tried() {
+        let unit = v1::SecretReads { unit: "web.service".into(), ..Default::default() };
+        for (phase, is_notifying) in [(Phase::Held, false), (Phase::Waiting, true)] {
+            let rollout = v1::RolloutInfo {
+                service: "web".into(),
+                phase: phase.into(),
+                is_notifying,
+                ..Default::default()
+            };
+            let text = advice_during(unit.clone(), &[rollout]);
+            assert!(text.contains("keyhole status") && !text.contains("systemctl"), "{text}");
+        }
+        let holders = vec![v1::Holder { kind: v1::HoldKind::Fork.into(), ..Default::default() }];
+        let text = advice(v1::SecretReads { told_at: 1, holders, ..unit.clone() });
+        assert!(!text.contains("systemctl"), "a server may have rejected the version: {text}");
+        let text = advice(v1::SecretReads { told_at: 1, ..unit });
+        assert!(
+            text.contains("systemctl restart web") && !text.contains("rotate reload"),
+            "{text}"
+        );
     }
 
     #[test]

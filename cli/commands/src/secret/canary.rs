@@ -3,8 +3,6 @@
 //! Invariant: a canary passes only on evidence. Without a verdict, the managers leave all other
 //! tasks as they are.
 
-mod judge;
-
 use std::collections::{BTreeMap, BTreeSet};
 use std::process::Stdio;
 use std::time::Duration;
@@ -15,14 +13,13 @@ use keyhole_proto::v1;
 use tokio::process::Command;
 use tokio::time::{Instant, sleep, timeout};
 
-pub(crate) use self::judge::describe_task;
 use keyhole_client::manager::ManagerClient;
 use keyhole_client::options::global::GlobalOptions;
-use keyhole_client::secrets::{self, result_lines, rollouts};
+use keyhole_client::secrets::{self, result_lines};
 use keyhole_terminal::console::Console;
 use keyhole_terminal::failure::Failure;
+use keyhole_terminal::render::listing::truncate_id;
 
-use self::judge::{Assessment, Judge};
 use super::delivery::WaitOptions;
 
 const DEFAULT_SOAK_TIME: Duration = Duration::from_secs(30);
@@ -78,6 +75,10 @@ impl CanaryOptions {
         }
         // Below this level, nobody judges a canary's health.
         manager.require_level(min_level::ROLLOUTS, "--canary").await?;
+        // Find out whether this manager can judge, before a canary exists.
+        if !self.hold {
+            fetch_verdict(manager, &[], v1::CanaryQuestion::default()).await?;
+        }
         Ok(Some(v1::TrialRequest { tasks: self.canary_task.clone() }))
     }
 
@@ -132,17 +133,24 @@ impl CanaryOptions {
         console: &mut Console,
     ) -> Result<Decision, Failure> {
         let soak_time = self.canary.unwrap_or(DEFAULT_SOAK_TIME);
-        let mut judge = Judge::new(soak_time, self.check.is_some());
-        let started = Instant::now();
+        let mut started = Instant::now();
         let mut check = self.check.as_deref();
         loop {
             let statuses = run.fetch_statuses().await?;
             let secrets = run.secrets;
-            let health = run.with_retry(async |manager| rollouts(manager, secrets).await).await?;
-            match judge.assess(&statuses, &health.rollouts, started.elapsed()) {
-                Assessment::Failed(reason) => return Ok(Decision::Abort(reason)),
-                Assessment::Pending(awaited) => console.progress(&awaited),
-                Assessment::Passed(mut evidence) => {
+            let question = v1::CanaryQuestion {
+                soak_millis: millis(soak_time),
+                waited_millis: millis(started.elapsed()),
+                has_check: self.check.is_some(),
+            };
+            let verdict = run
+                .with_retry(async |manager| fetch_verdict(manager, secrets, question).await)
+                .await?;
+            match verdict.has_passed() {
+                v1::Verdict::No => return Ok(Decision::Abort(verdict.lines.concat())),
+                v1::Verdict::NotKnown => console.progress(&verdict.lines.concat()),
+                v1::Verdict::Yes => {
+                    let mut evidence = verdict.lines;
                     if let Some(command) = check.take() {
                         console.progress("");
                         let limit = soak_time.max(CHECK_TIMEOUT);
@@ -150,6 +158,7 @@ impl CanaryOptions {
                             return Ok(Decision::Abort(reason));
                         }
                         // The programs must still be alive after the check.
+                        started = Instant::now();
                         continue;
                     }
                     if self.check.is_some() {
@@ -164,6 +173,38 @@ impl CanaryOptions {
     }
 }
 
+fn millis(time: Duration) -> u64 {
+    time.as_millis().try_into().unwrap_or(u64::MAX)
+}
+
+async fn fetch_verdict(
+    manager: &mut ManagerClient,
+    secrets: &[v1::SecretChanged],
+    question: v1::CanaryQuestion,
+) -> Result<tonic::Response<v1::CanaryVerdict>, tonic::Status> {
+    let secrets = secrets.iter().map(|secret| secret.id.clone()).collect();
+    let request =
+        v1::RolloutStatusRequest { secrets, canary: Some(question), ..Default::default() };
+    let verdict = manager.api.rollout_status(request).await?.into_inner().canary;
+    verdict.map(tonic::Response::new).ok_or_else(|| {
+        tonic::Status::failed_precondition(
+            "a manager of 0.4 cannot judge a canary for this CLI; upgrade the managers, or use the CLI of 0.4",
+        )
+    })
+}
+
+/// Describes a canary task, as in `task 6nypk45s3v3u of web on node-2`.
+pub(crate) fn describe_task(canary: &v1::CanaryInfo) -> String {
+    let v1::CanaryInfo { task, service, hostname, pod, .. } = canary;
+    let service = if service.is_empty() { "a service outside your scope" } else { service };
+    let pod = if pod.is_empty() { String::new() } else { format!(" in pod {pod}") };
+    format!("task {} of {service}{pod} on {hostname}", truncate_id(task, false))
+}
+
+fn canary_tasks(statuses: &[v1::SecretDelivery]) -> impl Iterator<Item = &v1::CanaryInfo> {
+    statuses.iter().flat_map(|status| &status.trial).flat_map(|info| &info.canaries)
+}
+
 fn decision_commands(secret: &v1::SecretChanged, current: u64) -> String {
     let [abort, promote] =
         [current, secret.version].map(|version| rollback_command(&[(&secret.name, version)]));
@@ -173,7 +214,7 @@ fn decision_commands(secret: &v1::SecretChanged, current: u64) -> String {
 /// The services whose canary is their only task. A service whose files do not change has no canary.
 fn services_without_spare(statuses: &[v1::SecretDelivery]) -> BTreeSet<&str> {
     let mut services = BTreeSet::new();
-    for canary in judge::canary_tasks(statuses) {
+    for canary in canary_tasks(statuses) {
         let has_spare = statuses.iter().flat_map(|status| &status.tasks).any(|other| {
             other.service == canary.service
                 && other.task != canary.task
@@ -229,7 +270,7 @@ async fn run_checks(
     limit: Duration,
 ) -> Result<(), String> {
     let by_task: BTreeMap<_, _> =
-        judge::canary_tasks(statuses).map(|canary| (&canary.task, canary)).collect();
+        canary_tasks(statuses).map(|canary| (&canary.task, canary)).collect();
     for canary in by_task.into_values() {
         run_check(command, canary, limit)
             .await

@@ -130,7 +130,7 @@ impl PollResult {
             status.tasks.retain(|task| {
                 half_changed_pairs.iter().all(|rollout| rollout.service != task.service)
             });
-            result.add_secret(secret, &status)?;
+            result.add_secret(secret, &status, rollouts)?;
         }
         for rollout in half_changed_pairs {
             result.warnings.push(format!(
@@ -149,6 +149,7 @@ impl PollResult {
         &mut self,
         changed: &v1::SecretChanged,
         status: &v1::SecretDelivery,
+        rollouts: &[v1::RolloutInfo],
     ) -> Result<(), Failure> {
         let name = &changed.name;
         if status.current != changed.version {
@@ -179,7 +180,7 @@ impl PollResult {
             self.previous.push((name.clone(), status.previous));
         }
         if self.reload_advice.is_empty() {
-            self.reload_advice = advice::lines(status);
+            self.reload_advice = advice::lines(status, rollouts);
         }
         Ok(())
     }
@@ -195,6 +196,8 @@ impl PollResult {
             Phase::Unknown => self.unknown.push(describe_rollout(rollout)),
             Phase::Failed | Phase::Held => self.failures.push(describe_rollout(rollout)),
         }
+        self.evidence
+            .extend(rollout.remarks.iter().map(|remark| format!("{}: {remark}", rollout.service)));
         for line in &rollout.advice {
             if !self.rollout_advice.contains(line) {
                 self.rollout_advice.push(line.clone());

@@ -2,7 +2,7 @@
 
 use std::path::Path;
 
-use keyhole_terminal::text::shell_quote;
+use keyhole_domain::shell_quote;
 
 use super::environment::DevEnvironment;
 

@@ -4,7 +4,7 @@
 //! Invariant: these hints only accompany a failure, because a secret may really be called `read`.
 
 use clap::{Arg, Command};
-use keyhole_terminal::text::shell_quote;
+use keyhole_domain::shell_quote;
 
 use super::invocation::Invocation;
 

@@ -1,22 +1,27 @@
 //! Decides which exits and failing checks count against a change, and when a service has recovered.
 
+use std::time::Duration;
+
 use keyhole_domain::{OnRotate, Timestamp};
 use keyhole_state::{
-    Finding, FindingKind, Platform, RolloutChange, RolloutProgress, ServiceFailure,
+    Finding, FindingKind, Platform, ReplicaRef, RolloutChange, RolloutProgress, ServiceFailure,
 };
 
 use super::successors::{Occupant, is_same_run};
 use super::{
-    Exit, ExitStatus, Health, Inputs, RECOVERY_PERIOD, Receipt, Replica, WATCH_PERIOD, elapsed,
-    finding,
+    Exit, ExitStatus, Health, Inputs, RECOVERY_PERIOD, Receipt, Replica, WATCH_PERIOD, finding,
 };
 
 /// This many exits count as a crash loop.
-const REPEATED_EXITS: usize = 3;
-/// SIGINT, SIGKILL and SIGTERM, with which people and platforms stop programs.
-const STOP_SIGNALS: [i32; 3] = [2, 9, 15];
+pub(super) const REPEATED_EXITS: usize = 3;
+/// SIGINT, SIGKILL and SIGTERM, with which people and platforms stop programs. Where a platform
+/// would know of that, an unasked SIGKILL is [`ExitStatus::Killed`].
+const STOP_SIGNALS: [i32; 3] = [2, SIGKILL, 15];
+const SIGKILL: i32 = 9;
 /// A shell or an init process reports its child's signal as this number plus the signal.
 const SIGNAL_CODE_BASE: i32 = 128;
+/// How long one round of a crash loop may take.
+const CRASH_ROUND_PERIOD: Duration = Duration::from_secs(10);
 /// This bounds the size of a rollout's row.
 const MAX_LOST: usize = 1024;
 
@@ -44,7 +49,7 @@ impl ExitStatus {
         }
     }
 
-    fn is_error(self) -> bool {
+    pub(super) fn is_error(self) -> bool {
         !matches!(self, Self::Code(0) | Self::Stopped | Self::Unknown)
             && self.signal().is_none_or(|signal| !STOP_SIGNALS.contains(&signal))
     }
@@ -63,13 +68,15 @@ impl<'a> Inputs<'a> {
 
     /// Returns the newest change that a replica has received. `None` for a replica that started
     /// much later, because its faults say nothing about the change.
-    fn last_received_change(
+    pub(super) fn last_received_change(
         self,
         receipt: Receipt,
         started_at: Timestamp,
     ) -> Option<&'a RolloutChange> {
         let rollout = self.rollout;
-        if elapsed(rollout.progress.active_at, started_at) > WATCH_PERIOD {
+        if started_at.since(rollout.progress.active_at) > WATCH_PERIOD
+            && !self.awaits_first_run(&rollout.progress)
+        {
             return None;
         }
         rollout
@@ -79,16 +86,34 @@ impl<'a> Inputs<'a> {
             .rfind(|change| change.revision <= receipt.revision)
     }
 
+    /// Whether the recorded failure began in this replica's slot.
+    pub(super) fn has_failed(self, slot: &ReplicaRef) -> bool {
+        let failure = self.rollout.progress.failure.as_ref();
+        failure.is_some_and(|failure| failure.finding.replica.is_same_slot(slot))
+    }
+
     fn exit_fault(self, exit: &'a Exit) -> Option<Fault<'a>> {
         let change = self.last_received_change(exit.receipt, exit.started_at)?;
         let mut restarts = self.rollout.progress.restarts.iter();
-        if restarts.any(|restart| is_same_run(&restart.replica, &exit.id)) {
+        if self.service.spec.restarts()
+            && restarts.any(|restart| is_same_run(&restart.replica, &exit.id))
+        {
             return None;
         }
         let predates_change = exit.started_at <= change.at;
+        // This round of a crash loop may have read the previous version, too. The next round decides.
+        let straddles_change =
+            predates_change && change.at.since(exit.started_at) < CRASH_ROUND_PERIOD;
+        if straddles_change && exit.is_restarted && self.has_failed(&exit.id) {
+            return None;
+        }
         let kind = match exit.status {
             ExitStatus::Stopped => return None,
             status if predates_change && self.is_rotate_signal(status) => {
+                // With a restart policy, the signal works like a restart.
+                if exit.is_restarted {
+                    return None;
+                }
                 FindingKind::UnhandledSignal
             }
             ExitStatus::Unknown if predates_change => FindingKind::Crashed,
@@ -109,6 +134,7 @@ impl<'a> Inputs<'a> {
             {
                 FindingKind::KeepsExiting
             }
+            status if status.is_error() && self.is_untried(change) => FindingKind::FirstRunFailed,
             _ => return None,
         };
         let finding = finding(&exit.id, kind, Some(exit.status.to_string()));
@@ -134,6 +160,8 @@ impl<'a> Inputs<'a> {
     fn is_rotate_signal(self, status: ExitStatus) -> bool {
         match self.service.spec.on_rotate() {
             Some(action @ OnRotate::Signal(signal)) => {
+                let status =
+                    if status == ExitStatus::Killed { ExitStatus::Signal(SIGKILL) } else { status };
                 !action.is_restart() && status.signal() == Some(signal.number())
             }
             _ => false,
@@ -143,13 +171,17 @@ impl<'a> Inputs<'a> {
     fn health_fault(self, replica: &Replica) -> Option<Fault<'a>> {
         let Replica { receipt, started_at, health_since, .. } = *replica;
         let change = self.last_received_change(receipt, started_at)?;
+        if let Some(failures) = self.crash_loop(replica) {
+            let finding = failures.finding(&replica.id);
+            return Some(Fault { change, finding, exit: None, started_at, at: failures.first_at });
+        }
         let progress = &self.rollout.progress;
         // A successor may fail its checks while it starts. `PROGRESS_TIMEOUT` covers that case.
         let may_be_starting =
             !progress.restarts.is_empty() && progress.pause.is_none() && started_at > change.at;
         let became_unhealthy = self.health(replica) == Health::Unhealthy
             && health_since >= change.at
-            && elapsed(receipt.at, health_since) <= WATCH_PERIOD;
+            && health_since.since(receipt.at) <= WATCH_PERIOD;
         if !became_unhealthy || may_be_starting || replica.id.platform == Platform::Job {
             return None;
         }
@@ -166,7 +198,7 @@ impl<'a> Inputs<'a> {
                 && (!exit.id.has_stable_name() || exit.id.is_same_slot(&fault.finding.replica))
                 && exit.receipt.revision < fault.change.revision
                 && exit.at <= fault.started_at
-                && elapsed(exit.at, fault.change.at) < RECOVERY_PERIOD
+                && fault.change.at.since(exit.at) < RECOVERY_PERIOD
         });
         earlier_crashes.count() < REPEATED_EXITS
     }
@@ -188,7 +220,10 @@ impl<'a> Inputs<'a> {
                 lost: Vec::new(),
                 since: fault.change.revision.index,
             });
-            if failure.change.revision < fault.change.revision {
+            let rank = |finding: &Finding, change: &RolloutChange| {
+                (finding.kind != FindingKind::FirstRunFailed, change.revision)
+            };
+            if rank(&failure.finding, &failure.change) < rank(&fault.finding, fault.change) {
                 failure.change = fault.change.clone();
                 failure.finding = fault.finding.clone();
             }
@@ -207,7 +242,30 @@ impl<'a> Inputs<'a> {
         }
     }
 
+    /// Whether the failed units, containers or pods have all been removed, and nothing else runs.
+    fn is_workload_removed(self, failure: &ServiceFailure) -> bool {
+        let observed = self.observed;
+        let is_removed = |slot: &ReplicaRef| {
+            observed.has_answered(slot.node)
+                && match self.last_exit(slot) {
+                    Some(exit) => exit.is_removed && slot.has_stable_name(),
+                    // The exits of a deleted pod are left out.
+                    None => !self.service.spec.pods.is_empty(),
+                }
+        };
+        observed.replicas.is_empty()
+            && observed.unresponsive.is_empty()
+            && failure.lost.iter().chain([&failure.finding.replica]).all(is_removed)
+    }
+
     fn clear_recovered(self, progress: &mut RolloutProgress) {
+        if progress.failure.take_if(|failure| self.is_workload_removed(failure)).is_some() {
+            progress.judged_until = self.observed.now;
+            // A paused batch would wait forever for the successors.
+            if progress.pause.take().is_some() {
+                progress.restarts.clear();
+            }
+        }
         if let Some(failure) = &mut progress.failure {
             failure.lost.retain(|lost| !self.is_recreated(lost) && !self.has_completed(lost));
         }
@@ -215,8 +273,7 @@ impl<'a> Inputs<'a> {
             progress.failure = None;
             // Pick a time between the last fault and now, with a margin for clock skew on both
             // sides.
-            let margin = (RECOVERY_PERIOD / 2).as_nanos().try_into().unwrap_or(u64::MAX);
-            progress.judged_until = Timestamp(self.observed.now.0.saturating_sub(margin));
+            progress.judged_until = self.observed.now.saturating_sub(RECOVERY_PERIOD / 2);
         }
     }
 
@@ -229,8 +286,8 @@ impl<'a> Inputs<'a> {
     fn has_recovered(self, failure: &ServiceFailure) -> bool {
         let observed = self.observed;
         let is_steady = |replica: &Replica| {
-            replica.health == Health::Healthy
-                && elapsed(replica.health_since, replica.observed_at) >= RECOVERY_PERIOD
+            self.health(replica) == Health::Healthy
+                && replica.observed_at.since(replica.health_since) >= RECOVERY_PERIOD
         };
         let crashes = observed
             .exits
@@ -239,16 +296,30 @@ impl<'a> Inputs<'a> {
         let last_crash = crashes.map(|exit| exit.at).max().unwrap_or(failure.change.at);
         let has_succeeded =
             |exit: &Exit| exit.status == ExitStatus::Code(0) && exit.started_at > last_crash;
+        if failure.finding.kind == FindingKind::FirstRunFailed
+            && observed.exits.iter().any(has_succeeded)
+        {
+            return true;
+        }
         let is_acceptable = |replica: &Replica| {
             if replica.id.is_same_slot(&failure.finding.replica) {
                 is_steady(replica)
             } else {
-                replica.health == Health::Healthy || replica.health_since < failure.change.at
+                self.health(replica) == Health::Healthy || replica.health_since < failure.change.at
             }
         };
-        observed.unresponsive.is_empty()
+        // A new change resets the count of a replica's failing workers, and may not end their failures.
+        let is_too_early = failure.finding.kind == FindingKind::KeepsExiting
+            && observed.now.since(self.rollout.change.at) < RECOVERY_PERIOD;
+        let is_batch_whole = self
+            .occupants_of_batch(&self.rollout.progress)
+            .iter()
+            .all(|occupant| occupant.replica().is_some());
+        !is_too_early
+            && is_batch_whole
+            && observed.unresponsive.is_empty()
             && self.observed.has_answered(failure.finding.replica.node)
-            && elapsed(last_crash, observed.now) >= RECOVERY_PERIOD
+            && observed.now.since(last_crash) >= RECOVERY_PERIOD
             && observed.replicas.iter().all(is_acceptable)
             && self
                 .occupants_of_lost(failure)

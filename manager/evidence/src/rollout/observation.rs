@@ -1,8 +1,9 @@
 //! What nodes and platforms report about one service. All times use the manager's clock.
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
+use std::time::Duration;
 
-use keyhole_domain::{NodeId, Revision, TaskId, Timestamp};
+use keyhole_domain::{NodeId, Revision, TaskId, Timestamp, ValueKey};
 use keyhole_state::ReplicaRef;
 
 /// The result of one poll.
@@ -16,6 +17,8 @@ pub struct Observation {
     pub exits: Vec<Exit>,
     /// The restarts that have not led to a running replica.
     pub failed_restarts: Vec<FailedRestart>,
+    /// Since when each program has been failing after its reads, on any node.
+    pub failing_since: BTreeMap<String, Timestamp>,
     /// Connected nodes that have not responded, or have not applied the change yet.
     pub unresponsive: BTreeSet<NodeId>,
     /// Nodes that have run the service, and are offline.
@@ -69,6 +72,25 @@ pub struct Replica {
     pub is_outdated: bool,
     /// Whether the replica has read the version of a changed secret that its files contain.
     pub has_read: bool,
+    /// How long it took from its start to its first read of the changed secrets.
+    pub first_read_after: Option<Duration>,
+    /// Whether `health` rests on a health check or a probe. Otherwise, it is only known to run.
+    pub is_checked: bool,
+    /// Whether its node waits for the order to signal or reload it.
+    pub awaits_notification: bool,
+    /// Why its node would not carry out that order.
+    pub refusal: Option<String>,
+    pub worker_failures: Vec<WorkerFailures>,
+}
+
+/// Processes below a main process that have failed in a row, each soon after a read.
+#[derive(Debug, Clone)]
+pub struct WorkerFailures {
+    pub program: String,
+    pub count: u32,
+    pub first_at: Timestamp,
+    pub last_at: Timestamp,
+    pub status: ExitStatus,
 }
 
 /// How a process has exited.
@@ -76,6 +98,8 @@ pub struct Replica {
 pub enum ExitStatus {
     Code(i32),
     Signal(i32),
+    /// SIGKILL, although its platform knows that nobody has asked for a stop.
+    Killed,
     /// Killed by the OOM killer.
     OutOfMemory,
     /// Keyhole or somebody else has asked its platform to stop it.
@@ -97,6 +121,10 @@ pub struct Exit {
     pub is_restarted: bool,
     /// Whether it has not run since, and its platform could start it.
     pub can_start: bool,
+    /// Whether its unit or container no longer exists.
+    pub is_removed: bool,
+    /// Set if its unit stays active without a process: what it has read. Empty if that is unknown.
+    pub active_with: Option<Vec<ValueKey>>,
 }
 
 /// A restart that has not led to a running replica.

@@ -1,15 +1,15 @@
-//! Decides when a batch of restarts is done, which replicas come next, and when a rollout pauses.
+//! Decides when a batch is done, which replicas come next, and when a rollout pauses.
 
 use std::cmp::Reverse;
 use std::collections::BTreeSet;
+use std::time::Duration;
 
+use keyhole_domain::min_level;
 use keyhole_state::{Finding, FindingKind, Platform, ReplicaRef, Restart, RolloutProgress};
 
 use super::faults::Fault;
 use super::successors::Occupant;
-use super::{
-    ExitStatus, FailedRestart, Health, Inputs, PROGRESS_TIMEOUT, Phase, Replica, elapsed, finding,
-};
+use super::{ExitStatus, FailedRestart, Health, Inputs, PROGRESS_TIMEOUT, Phase, Replica, finding};
 
 /// Bounds the size of a rollout's row, and of a request to the nodes.
 const MAX_BATCH: usize = 1024;
@@ -23,9 +23,9 @@ impl<'a> Inputs<'a> {
         let obstacle = obstacles.into_iter().min_by_key(|obstacle| obstacle.kind);
         let fatal_finding = self.fatal_finding(faults, obstacle.as_ref(), progress);
 
-        let has_work = !progress.restarts.is_empty() || self.pending_restarts().next().is_some();
+        let has_work = !progress.restarts.is_empty() || self.pending().next().is_some();
         // The replicas of a node that is offline may still need their restart.
-        let may_have_work = self.service.spec.is_paced()
+        let may_have_work = self.state.paces(&self.service.spec)
             && (progress.skipped > 0 || !self.observed.unresponsive.is_empty());
         if !has_work && !may_have_work {
             progress.pause = None;
@@ -33,7 +33,7 @@ impl<'a> Inputs<'a> {
             progress.pause.clone_from(&fatal_finding);
         }
         if progress.pause.is_none() {
-            self.begin_restarts(obstacle.is_none(), progress);
+            self.fill_batch(obstacle.is_none(), progress);
         }
 
         let stopping = progress
@@ -48,16 +48,34 @@ impl<'a> Inputs<'a> {
             (Some(cause), ..) => Phase::Failed(cause),
             (None, _, Some(node)) => Phase::Unanswered(*node),
             (None, Some(obstacle), None) => Phase::Waiting(obstacle),
-            (None, None, None) => Phase::Healthy,
+            (None, None, None) => self.refused_notification().map_or(Phase::Healthy, Phase::Failed),
         }
+    }
+
+    pub(super) fn is_canary(self, replica: &ReplicaRef) -> bool {
+        self.state.tasks().get(&replica.task).is_some_and(|task| self.state.is_canary(task))
+    }
+
+    /// How long to wait for a read. A slow starter must meet a bad value before the next replica does,
+    /// but a program that reads only on demand must not stall the rollout.
+    pub(super) fn read_timeout(self, first_read_after: Option<Duration>) -> Duration {
+        let twice = first_read_after.map_or(PROGRESS_TIMEOUT, |time| time.saturating_mul(2));
+        twice.min(PROGRESS_TIMEOUT).max(self.monitor)
+    }
+
+    fn order_for(self, replica: &Replica) -> Restart {
+        let mut restart = self.new_restart(&replica.id);
+        if self.state.level() >= min_level::FIRST_RUNS {
+            restart.first_read_millis =
+                replica.first_read_after.and_then(|time| time.as_millis().try_into().ok());
+        }
+        restart
     }
 
     fn new_restart(self, replica: &ReplicaRef) -> Restart {
         let mut replica = replica.clone();
         // The replacement of a canary pod would get the current version.
-        let task = self.state.tasks().get(&replica.task);
-        if replica.platform == Platform::Pod && task.is_some_and(|task| self.state.is_canary(task))
-        {
+        if replica.platform == Platform::Pod && self.is_canary(&replica) {
             replica.platform = Platform::Supervised;
         }
         Restart {
@@ -65,6 +83,7 @@ impl<'a> Inputs<'a> {
             since: self.state.index(),
             change: self.rollout.change.revision.index,
             refusal: None,
+            first_read_millis: None,
         }
     }
 
@@ -101,7 +120,12 @@ impl<'a> Inputs<'a> {
         for (mut restart, occupant) in
             std::mem::take(&mut progress.restarts).into_iter().zip(occupants)
         {
-            if !self.is_obsolete(&restart, occupant) {
+            let is_obsolete = if self.service.spec.restarts() {
+                self.is_obsolete(&restart, occupant)
+            } else {
+                self.is_notification_over(&restart, occupant, &progress.restarts)
+            };
+            if !is_obsolete {
                 obstacles.extend(self.update_restart(&mut restart, occupant));
                 progress.restarts.push(restart);
             }
@@ -128,7 +152,7 @@ impl<'a> Inputs<'a> {
             Occupant::Successor(replica) => {
                 restart.change != self.rollout.change.revision.index
                     && replica.id.has_stable_name()
-                    && self.needs_restart(replica)
+                    && self.needs_update(replica)
                     && self.unproven(replica).is_none()
             }
             Occupant::Nobody => {
@@ -142,7 +166,7 @@ impl<'a> Inputs<'a> {
 
     /// Whether somebody has stopped the successor, and no replica is left that could follow it.
     fn is_shut_down(self, restart: &Restart) -> bool {
-        self.pending_restarts().next().is_none()
+        self.pending().next().is_none()
             && self.observed.unresponsive.is_empty()
             && self.last_exit(&restart.replica).is_some_and(|exit| {
                 exit.status == ExitStatus::Stopped
@@ -159,10 +183,16 @@ impl<'a> Inputs<'a> {
             && self.observed.unresponsive.is_empty()
             && self.observed.has_answered(restart.replica.node)
         {
-            if let Some(replica) = occupant.replica().filter(|replica| self.needs_restart(replica))
-            {
-                *restart = self.new_restart(&replica.id);
+            if let Some(replica) = occupant.replica().filter(|replica| self.needs_update(replica)) {
+                *restart = self.order_for(replica);
                 return Some(finding(&replica.id, FindingKind::Stopping, None));
+            }
+            // In a crash loop, the node forgets the exit of the run that it had notified.
+            if let Occupant::Nobody = occupant
+                && !self.service.spec.restarts()
+                && let Some(exit) = self.last_exit(&restart.replica)
+            {
+                restart.replica = exit.id.clone();
             }
             restart.change = change;
             restart.refusal = None;
@@ -174,7 +204,7 @@ impl<'a> Inputs<'a> {
                 == (Platform::Pod, Platform::Supervised)
             && self.observed.is_without_pod_rights
         {
-            *restart = self.new_restart(&replica.id);
+            *restart = self.order_for(replica);
         }
         self.observe_restart(restart, occupant)
     }
@@ -183,12 +213,14 @@ impl<'a> Inputs<'a> {
     fn observe_restart(self, restart: &mut Restart, occupant: Occupant<'_>) -> Option<Finding> {
         let error = self.failed_order(restart).and_then(|order| order.reason.as_ref());
         match (occupant, error) {
-            (Occupant::Successor(replica), _) => {
-                let is_unread = replica.is_outdated || !replica.has_read;
-                if is_unread && replica.health == Health::Healthy {
-                    return Some(finding(&replica.id, FindingKind::Unread, None));
-                }
-                self.unproven(replica)
+            (Occupant::Successor(replica), _) if replica.health == Health::Healthy => {
+                self.watch_successor(restart, replica)
+            }
+            (Occupant::Successor(replica), None) => self.unproven(replica),
+            (Occupant::Original(replica), None)
+                if !self.service.spec.restarts() && !self.needs_update(replica) =>
+            {
+                self.watch_notified(replica)
             }
             (_, Some(error)) => {
                 restart.refusal = Some(error.clone());
@@ -210,9 +242,30 @@ impl<'a> Inputs<'a> {
         }
     }
 
+    fn watch_successor(self, restart: &Restart, successor: &Replica) -> Option<Finding> {
+        if successor.is_outdated {
+            return Some(finding(&successor.id, FindingKind::Unread, None));
+        }
+        let timeout = self.read_timeout(restart.first_read_millis.map(Duration::from_millis));
+        if !successor.has_read && successor.observed_at.since(successor.started_at) < timeout {
+            let detail = "it has not read the new version yet".to_owned();
+            return Some(finding(&successor.id, FindingKind::Monitored, Some(detail)));
+        }
+        self.unproven(successor)
+    }
+
+    /// One of the replicas, if there are some and none of them serves.
+    pub(super) fn outage(self) -> Option<&'a Replica> {
+        let mut servers =
+            self.observed.replicas.iter().filter(|replica| replica.id.platform != Platform::Job);
+        let is_out = |replica| matches!(self.health(replica), Health::Unhealthy | Health::Starting);
+        if servers.clone().all(is_out) { servers.next() } else { None }
+    }
+
     /// The replicas outside the batch that are down, or not yet proven healthy.
     fn other_obstacles(self, progress: &RolloutProgress) -> Vec<Finding> {
-        let mut obstacles = Vec::new();
+        let mut obstacles =
+            Vec::from_iter(self.outage().and_then(|replica| self.unproven(replica)));
         if let Some(failure) = &progress.failure {
             for (lost, occupant) in failure.lost.iter().zip(self.occupants_of_lost(failure)) {
                 obstacles.extend(match occupant.replica() {
@@ -227,7 +280,7 @@ impl<'a> Inputs<'a> {
             }
         }
 
-        let is_restarting = self.pending_restarts().next().is_some();
+        let is_restarting = self.service.spec.restarts() && self.pending().next().is_some();
         for replica in &self.observed.replicas {
             let Some(unproven) = self.unproven(replica) else { continue };
             let is_job = replica.id.platform == Platform::Job;
@@ -264,11 +317,15 @@ impl<'a> Inputs<'a> {
     ) -> Option<Finding> {
         let fault = faults.iter().find(|fault| {
             let has_crashed = fault.exit.is_some() && self.is_restartable(&fault.finding.replica);
-            let is_fatal =
-                has_crashed || (!self.service.spec.is_paced() && fault.predates_change());
+            let is_looping =
+                fault.exit.is_none() && fault.finding.kind == FindingKind::KeepsExiting;
+            let is_fatal = has_crashed
+                || is_looping
+                || (!self.service.spec.restarts() && fault.predates_change());
             is_fatal && fault.change.revision == self.rollout.change.revision
         });
-        let is_late = elapsed(progress.active_at, self.observed.now) > PROGRESS_TIMEOUT;
+        let is_late =
+            !progress.is_dormant && self.observed.now.since(progress.active_at) > PROGRESS_TIMEOUT;
         let permanent = obstacle.filter(|obstacle| match obstacle.kind {
             FindingKind::RestartFailed => true,
             FindingKind::Missing if self.stays_down(&obstacle.replica, progress) => true,
@@ -288,9 +345,13 @@ impl<'a> Inputs<'a> {
         })
     }
 
-    /// Adds the next outdated replicas to the batch, unhealthy ones first. `all_healthy` means that
+    pub(super) fn is_down(self, replica: &Replica) -> bool {
+        self.health(replica) == Health::Unhealthy && !self.may_still_serve(replica)
+    }
+
+    /// Adds the next outdated replicas to the batch. `all_healthy` means that
     /// no replica is missing or unproven.
-    fn begin_restarts(self, all_healthy: bool, progress: &mut RolloutProgress) {
+    fn fill_batch(self, all_healthy: bool, progress: &mut RolloutProgress) {
         // A container with several volumes is several tasks, and restarts once.
         let key = |replica: &'a Replica| (replica.id.node, &replica.id.name);
         let mut covered: BTreeSet<_> = self
@@ -299,17 +360,35 @@ impl<'a> Inputs<'a> {
             .filter_map(Occupant::replica)
             .map(key)
             .collect();
-        let mut pending: Vec<&Replica> =
-            self.pending_restarts().filter(|replica| covered.insert(key(replica))).collect();
+        let pending: Vec<&Replica> =
+            self.pending().filter(|replica| covered.insert(key(replica))).collect();
+        let next = if self.service.spec.restarts() {
+            self.next_restarts(pending, all_healthy, progress)
+        } else {
+            self.next_notifications(pending, progress)
+        };
+        for replica in next.into_iter().take(MAX_BATCH.saturating_sub(progress.restarts.len())) {
+            progress.restarts.push(self.order_for(replica));
+            progress.active_at = self.observed.now;
+        }
+    }
+
+    /// Chooses among the replicas that wait, unhealthy ones first.
+    fn next_restarts(
+        self,
+        mut pending: Vec<&'a Replica>,
+        all_healthy: bool,
+        progress: &RolloutProgress,
+    ) -> Vec<&'a Replica> {
         // After a bad value, the youngest replicas are the ones that have it.
         pending.sort_by_key(|replica| Reverse(replica.started_at));
 
         let with_health =
             |health| pending.iter().copied().filter(move |replica| self.health(replica) == health);
-        let down = with_health(Health::Unhealthy).filter(|replica| !self.may_still_serve(replica));
+        let down = pending.iter().copied().filter(|replica| self.is_down(replica));
         let size = self.service.spec.update.batch_size();
         let may_begin = progress.restarts.is_empty() && self.observed.unresponsive.is_empty();
-        let next: Vec<&Replica> = if self.rollout.change.is_urgent {
+        if self.rollout.change.is_urgent {
             pending.iter().copied().filter(|replica| replica.health != Health::Unknown).collect()
         } else if !may_begin || down.clone().next().is_some() {
             down.collect()
@@ -319,11 +398,6 @@ impl<'a> Inputs<'a> {
             with_health(Health::Healthy).take(size).collect()
         } else {
             with_health(Health::Starting).take(size).collect()
-        };
-
-        for replica in next.into_iter().take(MAX_BATCH.saturating_sub(progress.restarts.len())) {
-            progress.restarts.push(self.new_restart(&replica.id));
-            progress.active_at = self.observed.now;
         }
     }
 }

@@ -20,7 +20,7 @@ pub enum ReplicaState {
     Starting,
     /// It has the change, but has not read it yet or not been healthy for the monitor period.
     Monitored,
-    /// It has an old version, and waits for its restart.
+    /// It has an old version, and waits for its restart or notification.
     Queued,
     /// It has read the change, and has stayed healthy.
     Done,
@@ -42,7 +42,7 @@ pub fn replica_statuses(
     rollout: &Rollout,
     observed: &Observation,
 ) -> Vec<ReplicaStatus> {
-    let inputs = Inputs { state, service, rollout, observed };
+    let inputs = Inputs::new(state, service, rollout, observed);
     let mut statuses = Vec::new();
     for replica in &observed.replicas {
         let state = inputs.running_state(replica);
@@ -77,6 +77,7 @@ pub fn replica_statuses(
                 (&replica.id, ReplicaState::Monitored)
             }
             Occupant::Successor(_) => continue,
+            Occupant::Original(_) if !service.spec.restarts() => continue,
             Occupant::Original(_) if is_paused || restart.refusal.is_some() => {
                 (&restart.replica, ReplicaState::Queued)
             }
@@ -127,7 +128,7 @@ impl Inputs<'_> {
             Health::Starting => return ReplicaState::Starting,
             Health::Healthy => {}
         }
-        if self.needs_restart(replica) && self.is_restartable(&replica.id) {
+        if self.needs_update(replica) && self.can_update(replica) {
             ReplicaState::Queued
         } else if replica.is_outdated {
             ReplicaState::Outdated

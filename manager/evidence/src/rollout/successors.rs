@@ -98,7 +98,10 @@ impl<'a> Inputs<'a> {
         unmatched.sort_by_key(|replica| replica.started_at);
         let mut occupants = Vec::new();
         for (slot, since, named) in by_name {
-            let original = named.iter().find(|replica| is_same_run(slot, &replica.id));
+            let original = named
+                .iter()
+                .filter(|replica| is_same_run(slot, &replica.id))
+                .max_by_key(|replica| replica.id.task == slot.task);
             let successor =
                 named.iter().max_by_key(|replica| (replica.is_outdated, replica.has_read));
             occupants.push(match (original, successor) {

@@ -1,23 +1,28 @@
 //! Renders an assessment as text, mentioning only the secrets in the viewer's scope.
 
+mod advice;
+
 use std::fmt;
 
-use keyhole_domain::{NodeId, Version, rollback_command};
+use keyhole_domain::{NodeId, Version, shell_quote};
 use keyhole_state::problems::{Problem, ProblemKind};
 use keyhole_state::{
     Finding, FindingKind, Platform, ReplicaRef, Rollout, RolloutChange, ScopedState, Secret,
     Service, ServiceFailure, Task,
 };
 
-use super::{Assessment, ExitStatus, Health, Inputs, Observation, Phase, Replica, assess};
+use super::{Assessment, Exit, ExitStatus, Health, Inputs, Observation, Phase, Replica, assess};
 use crate::projects::{NO_CONTAINER, is_in_project};
 
 const NO_POD_RIGHTS: &str = "the managers may not read or evict its pods, so pods restart in place, without regard to disruption budgets; upgrade the Helm chart";
 
+/// A line lists this many replicas, and counts the others.
+const MAX_LISTED: usize = 20;
+
 /// An assessment for one viewer.
 pub struct Report<'a> {
     viewer: ScopedState<'a>,
-    inputs: Inputs<'a>,
+    pub(super) inputs: Inputs<'a>,
     pub assessment: Assessment,
 }
 
@@ -26,6 +31,7 @@ impl fmt::Display for ExitStatus {
         match self {
             Self::Code(code) => write!(f, "exit code {code}"),
             Self::Signal(signal) => write!(f, "signal {signal}"),
+            Self::Killed => f.write_str("signal 9"),
             Self::OutOfMemory => f.write_str("out of memory"),
             Self::Stopped => f.write_str("stopped"),
             Self::Unknown => f.write_str("exit code unknown"),
@@ -44,7 +50,7 @@ impl<'a> Report<'a> {
         let state = viewer.state;
         Self {
             viewer,
-            inputs: Inputs { state, service, rollout, observed },
+            inputs: Inputs::new(state, service, rollout, observed),
             assessment: assess(state, service, rollout, observed),
         }
     }
@@ -52,62 +58,62 @@ impl<'a> Report<'a> {
     /// The status of the latest change. `None` if no replica has received it.
     pub fn summary(&self) -> Option<String> {
         let Assessment { phase, healthy, outdated, progress, .. } = &self.assessment;
-        let monitor = humantime::format_duration(self.inputs.monitor());
+        let monitor = humantime::format_duration(self.inputs.monitor);
+        let observed = if self.unchecked().is_some() { "kept running" } else { "stayed healthy" };
         Some(match phase {
             Phase::Held(mismatch) => format!(
                 "its programs are not notified, because {}",
                 self.viewer.describe_mismatch(mismatch)
             ),
             Phase::Failed(cause) if progress.pause.is_some() => {
-                let rest = match outdated {
+                // A program that rereads its files has the new version without a notification.
+                let keeping = self.inputs.pending().filter(|replica| replica.is_outdated).count();
+                let rest = match keeping {
                     0 => String::new(),
                     1 => "; 1 task keeps its old version".to_owned(),
-                    _ => format!("; {outdated} tasks keep their old version"),
+                    _ => format!("; {keeping} tasks keep their old version"),
                 };
-                format!("the rollout is paused, because {}{rest}", self.describe(cause))
+                format!("the rollout is paused, because {}{rest}", self.describe_failure(cause))
             }
-            Phase::Waiting(obstacle) if self.inputs.service.spec.is_paced() => {
+            Phase::Waiting(obstacle) if self.inputs.service.spec.restarts() || *outdated > 0 => {
                 format!("{healthy} updated, {outdated} outdated; {}", self.describe(obstacle))
             }
-            Phase::Failed(finding) | Phase::Waiting(finding) => self.describe(finding),
+            Phase::Failed(finding) => self.describe_failure(finding),
+            Phase::Waiting(finding) => self.describe(finding),
             Phase::Unanswered(node) => {
                 format!("node {} has not reported the health of its tasks", self.hostname(*node))
             }
             Phase::Healthy => match healthy {
                 0 => return None,
-                1 => format!("1 task has stayed healthy for {monitor}"),
-                _ => format!("{healthy} tasks have each stayed healthy for {monitor}"),
+                1 => format!("1 task has {observed} for {monitor}"),
+                _ => format!("{healthy} tasks have each {observed} for {monitor}"),
             },
         })
     }
 
-    /// What to do if the latest change does not work, with one command in each line.
-    pub fn advice(&self) -> Vec<String> {
-        let change = &self.inputs.rollout.change;
-        let finding = match &self.assessment.phase {
-            Phase::Failed(finding) | Phase::Waiting(finding) => finding,
-            _ => return Vec::new(),
-        };
-        let (purpose, command) = self.remedy(change, finding);
-        let mut lines = vec![format!("{purpose}: {command}")];
-        if let (Some(_), Some(retry_command)) =
-            (&self.assessment.progress.pause, self.retry_command())
-        {
-            lines.push(format!("to retry: {retry_command}"));
-        }
-        if finding.kind == FindingKind::Missing && self.assessment.progress.needs_attention() {
-            lines.push(format!(
-                "if that task is not meant to run again: {}",
-                self.dismiss_command()
-            ));
-        }
-        lines
+    fn unchecked(&self) -> Option<&'a Replica> {
+        self.inputs.proven().find(|replica| !replica.is_checked)
+    }
+
+    /// Whether tasks wait for their turn to be signalled or reloaded.
+    pub fn is_notifying(&self) -> bool {
+        self.inputs.is_notifying && self.assessment.outdated > 0
     }
 
     /// Notes about the tasks that the rollout skips.
     pub fn notes(&self) -> Vec<String> {
         let Inputs { state, service, observed, .. } = self.inputs;
-        let mut notes = Vec::from_iter(self.restart_warning());
+        let mut notes = Vec::new();
+        // A refused notification is the summary.
+        if self.inputs.refused_notification().is_none() {
+            notes.extend(self.restart_warning());
+        }
+        if let Some(failure) = &self.assessment.progress.failure
+            && failure.finding.kind == FindingKind::FirstRunFailed
+            && failure.change == self.inputs.rollout.change
+        {
+            notes.push(self.describe(&failure.finding));
+        }
         let offline = observed
             .offline
             .iter()
@@ -130,9 +136,13 @@ impl<'a> Report<'a> {
         notes
     }
 
-    /// Why a replica will not be restarted for the latest change.
+    /// Why a replica will not be restarted or notified for the latest change.
     pub fn restart_warning(&self) -> Option<String> {
-        self.unrestartable().next().map(|replica| self.explain_not_restarted(replica))
+        if let Some(replica) = self.inputs.left_out().next() {
+            return Some(self.explain_not_restarted(replica));
+        }
+        let (text, command) = self.explain_one_shot(self.inputs.outdated_one_shots().next()?);
+        Some(format!("{text}: {command}"))
     }
 
     /// The host name of a connected node that has not reported on the latest change yet.
@@ -140,8 +150,12 @@ impl<'a> Report<'a> {
         self.inputs.observed.unresponsive.first().map(|node| self.hostname(*node))
     }
 
-    fn unrestartable(&self) -> impl Iterator<Item = &'a Replica> {
-        self.inputs.outdated().filter(|replica| self.inputs.cannot_restart(replica))
+    fn explain_one_shot(&self, exit: &Exit) -> (String, String) {
+        let text = format!(
+            "{} is a one-shot unit that is still active with an old version; if it is safe to repeat, run there",
+            self.location(&exit.id)
+        );
+        (text, format!("systemctl restart {}", shell_quote(&exit.id.name)))
     }
 
     /// Why a canary does not count as healthy. `None` if it does.
@@ -179,15 +193,26 @@ impl<'a> Report<'a> {
         if let (Some(cause), Phase::Failed(_)) = (&progress.pause, phase) {
             let (purpose, command) = self.remedy(&rollout.change, cause);
             problems.push(line(ProblemKind::Restart, format!("{summary}; {purpose}"), command));
-        } else if !progress.restarts.is_empty() {
+        } else if !progress.restarts.is_empty() || (problems.is_empty() && self.is_out()) {
             let command = match self.secrets(&rollout.change).next() {
                 Some((secret, _)) => format!("keyhole secret status --wait=read {}", secret.name),
                 None => self.ps_command(),
             };
             problems.push(line(ProblemKind::Rollout, summary, command));
         }
-        if let Some(replica) =
-            self.unrestartable().find(|replica| replica.id.platform != Platform::Job)
+        for exit in self.inputs.outdated_one_shots().take(MAX_LISTED) {
+            let (text, command) = self.explain_one_shot(exit);
+            problems.push(line(ProblemKind::Restart, text, command));
+        }
+        if let Some(refused) = self.inputs.refused_notification() {
+            let (purpose, command) = self.remedy(&rollout.change, &refused);
+            problems.push(line(
+                ProblemKind::Restart,
+                format!("{}; {purpose}", self.describe(&refused)),
+                command,
+            ));
+        } else if let Some(replica) =
+            self.inputs.left_out().find(|replica| replica.id.platform != Platform::Job)
         {
             problems.push(line(
                 ProblemKind::Restart,
@@ -195,10 +220,15 @@ impl<'a> Report<'a> {
                 self.ps_command(),
             ));
         }
-        if observed.is_without_pod_rights && service.spec.is_paced() {
+        if observed.is_without_pod_rights && service.spec.restarts() {
             problems.push(line(ProblemKind::Restart, NO_POD_RIGHTS.to_owned(), self.ps_command()));
         }
         problems
+    }
+
+    /// Whether no replica serves, and that is not just because they are starting.
+    fn is_out(&self) -> bool {
+        self.inputs.outage().is_some_and(|replica| self.inputs.health(replica) == Health::Unhealthy)
     }
 
     fn failure_problem(&self, failure: &ServiceFailure) -> Problem {
@@ -215,74 +245,31 @@ impl<'a> Report<'a> {
             && change.secrets.iter().all(|old| latest.secrets.iter().any(|new| new.id == old.id));
         let (purpose, command) = if is_replaced && finding.kind != FindingKind::UnhandledSignal {
             let dismiss_command = self.dismiss_command();
+            let condition = match finding.kind {
+                FindingKind::FirstRunFailed => "you run it again and it succeeds",
+                _ => "its tasks have been healthy for a minute",
+            };
             (
-                format!(
-                    "this clears when its tasks have been healthy for a minute, or with '{dismiss_command}'"
-                ),
+                format!("this clears when {condition}, or with '{dismiss_command}'"),
                 self.ps_command(),
             )
         } else {
             let (purpose, command) = self.remedy(change, finding);
             (purpose.to_owned(), command)
         };
-        let text = format!("after {changed} changed, {}; {purpose}", self.describe(finding));
+        let text =
+            format!("after {changed} changed, {}; {purpose}", self.describe_failure(finding));
+        let kind = if finding.kind == FindingKind::FirstRunFailed {
+            ProblemKind::JobFailed
+        } else {
+            ProblemKind::TasksFailing
+        };
         Problem {
             at: change.at,
             names,
             hostname: self.hostname(finding.replica.node),
-            ..Problem::new(
-                ProblemKind::TasksFailing,
-                self.inputs.service.name.as_str(),
-                text,
-                command,
-            )
+            ..Problem::new(kind, self.inputs.service.name.as_str(), text, command)
         }
-    }
-
-    /// Returns the purpose of a suggested command, and the command.
-    fn remedy(&self, change: &RolloutChange, finding: &Finding) -> (&'static str, String) {
-        if finding.kind == FindingKind::UnhandledSignal {
-            let action =
-                if self.inputs.is_restartable(&finding.replica) { "restart" } else { "none" };
-            let name = &self.inputs.service.name;
-            return (
-                "start the program again, then add a signal handler or stop sending the signal",
-                format!("keyhole service update --on-rotate {action} {name}"),
-            );
-        }
-        // A replica that has not got the change is no evidence against the change.
-        if self.is_unknown(finding)
-            && self.inputs.outdated().any(|replica| replica.id == finding.replica)
-        {
-            return ("fix that cause; to list the tasks", self.ps_command());
-        }
-        let rollback_targets = self.secrets(change).filter_map(|(secret, previous)| {
-            Some((&secret.name, self.inputs.state.check_rollback(secret.id, Some(previous?)).ok()?))
-        });
-        match &Vec::from_iter(rollback_targets)[..] {
-            [] => ("check the program's log, and list the tasks", self.ps_command()),
-            targets => ("to roll back", rollback_command(targets)),
-        }
-    }
-
-    fn retry_command(&self) -> Option<String> {
-        let Inputs { state, rollout, .. } = self.inputs;
-        let inputs = rollout.secrets.iter().flat_map(|id| state.secret_and_inputs(*id));
-        let usable = inputs.filter(|secret| {
-            state.template(secret.id).is_none() && self.viewer.secret(secret.id).is_some()
-        });
-        let secret = usable.max_by_key(|secret| {
-            rollout.change.secrets.iter().any(|changed| changed.id == secret.id)
-        })?;
-        Some(rollback_command(&[(&secret.name, secret.current)]))
-    }
-
-    fn dismiss_command(&self) -> String {
-        format!("keyhole service update --force {}", self.inputs.service.name)
-    }
-
-    fn ps_command(&self) -> String {
-        format!("keyhole service ps {}", self.inputs.service.name)
     }
 
     fn secrets(
@@ -295,30 +282,68 @@ impl<'a> Report<'a> {
             .filter_map(|changed| Some((self.viewer.secret(changed.id)?, changed.previous)))
     }
 
-    /// Whether the finding only says that a replica's health is unknown.
-    fn is_unknown(&self, finding: &Finding) -> bool {
-        let mut replicas = self.inputs.replicas_of(finding.replica.task);
-        finding.kind == FindingKind::Unhealthy
-            && replicas.any(|replica| {
-                replica.id.run == finding.replica.run && replica.health == Health::Unknown
-            })
+    /// The current health of a run, unless it has exited.
+    fn health_of(&self, run: &ReplicaRef) -> Option<Health> {
+        let replica =
+            self.inputs.replicas_of(run.task).find(|replica| replica.id.run == run.run)?;
+        Some(self.inputs.health(replica))
+    }
+
+    /// Describes a cause, and lists the other replicas that are down.
+    fn describe_failure(&self, cause: &Finding) -> String {
+        let inputs = self.inputs;
+        let mut down = Vec::new();
+        if let Some(failure) = &self.assessment.progress.failure {
+            let lost = failure.lost.iter().zip(inputs.occupants_of_lost(failure));
+            down.extend(
+                lost.filter(|(_, occupant)| occupant.replica().is_none()).map(|(slot, _)| slot),
+            );
+        }
+        let unhealthy = inputs
+            .observed
+            .replicas
+            .iter()
+            .filter(|replica| inputs.health(replica) == Health::Unhealthy);
+        down.extend(unhealthy.map(|replica| &replica.id));
+        match self.list(down.into_iter().filter(|slot| !slot.is_same_slot(&cause.replica))) {
+            Some(list) => format!("{}; also down: {list}", self.describe(cause)),
+            None => self.describe(cause),
+        }
+    }
+
+    /// `None` if there is no replica.
+    fn list<'r>(&self, mut replicas: impl Iterator<Item = &'r ReplicaRef>) -> Option<String> {
+        let mut names: Vec<_> =
+            replicas.by_ref().take(MAX_LISTED).map(|replica| self.location(replica)).collect();
+        if let more @ 1.. = replicas.count() {
+            names.push(format!("and {more} more"));
+        }
+        (!names.is_empty()).then(|| names.join(", "))
     }
 
     fn describe(&self, finding: &Finding) -> String {
+        let restarts = self.inputs.service.spec.restarts();
         let predicate = match finding.kind {
             FindingKind::UnhandledSignal => {
                 "was killed by the signal of --on-rotate, which it does not handle"
             }
             FindingKind::Crashed => "has exited",
             FindingKind::KeepsExiting => "keeps exiting",
-            FindingKind::RestartFailed => "failed to restart",
-            FindingKind::Refused => "may not be stopped",
+            FindingKind::FirstRunFailed => "has failed in its first run with the new version",
+            FindingKind::RestartFailed if restarts => "failed to restart",
+            FindingKind::RestartFailed => "failed to reload or start",
+            FindingKind::Refused if restarts => "may not be stopped",
+            FindingKind::Refused => "cannot be notified",
             FindingKind::Missing => "has no running replacement",
-            _ if self.is_unknown(finding) => "is in an unknown state",
-            FindingKind::Unhealthy => "is not healthy",
+            FindingKind::Unhealthy => match self.health_of(&finding.replica) {
+                Some(Health::Unknown) => "is in an unknown state",
+                Some(Health::Starting) => "is not healthy yet",
+                _ => "is not healthy",
+            },
             FindingKind::Unread => "has not read the new version",
-            FindingKind::Stopping => "is being restarted",
-            FindingKind::Monitored => "is healthy, and being monitored",
+            FindingKind::Stopping if restarts => "is being restarted",
+            FindingKind::Stopping => "is being notified",
+            FindingKind::Monitored => "is running, and being monitored",
         };
         let location = self.location(&finding.replica);
         match &finding.detail {
@@ -329,6 +354,9 @@ impl<'a> Report<'a> {
 
     fn explain_not_restarted(&self, replica: &Replica) -> String {
         let location = self.location(&replica.id);
+        if let Some(refusal) = &replica.refusal {
+            return format!("{location} cannot be notified: {refusal}");
+        }
         if self.inputs.is_restartable(&replica.id) {
             let reason = replica.detail.as_deref().unwrap_or("no reason was reported");
             return format!("{location} is not restarted while its state is unknown: {reason}");
@@ -347,7 +375,7 @@ impl<'a> Report<'a> {
         format!("{} on {}", replica.name, self.hostname(replica.node))
     }
 
-    fn hostname(&self, node: NodeId) -> String {
+    pub(super) fn hostname(&self, node: NodeId) -> String {
         self.inputs
             .state
             .nodes()

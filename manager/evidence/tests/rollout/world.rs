@@ -1,11 +1,13 @@
 //! Three simulated replicas on three nodes, and a leader that polls them every second.
 
+use std::time::Duration;
+
 use keyhole_domain::{
     FileMode, Labels, NodeId, OnRotate, SecretId, ServiceId, TaskId, Timestamp, ValueKey, Version,
 };
 use keyhole_evidence::rollout::{
     Exit, ExitStatus, Health, Observation, Phase, Receipt, Replica, ReplicaState, Report,
-    replica_statuses,
+    WorkerFailures, replica_statuses,
 };
 use keyhole_state::problems::{Problem, ProblemKind};
 use keyhole_state::*;
@@ -19,6 +21,8 @@ pub(crate) enum Value {
     Good,
     ExitsAfter(u64),
     NeverHealthy,
+    /// The main process stays healthy, while a worker fails every second.
+    WorkersFail,
 }
 
 #[derive(Debug)]
@@ -26,6 +30,7 @@ pub(crate) struct App {
     pub(crate) id: ReplicaRef,
     pub(crate) version: Version,
     pub(crate) receipt: Receipt,
+    started_at: Timestamp,
     pub(crate) is_running: bool,
     pub(crate) is_offline: bool,
     /// Since when its platform has not answered.
@@ -47,11 +52,17 @@ pub(crate) struct World {
     pub(crate) failed_check: Option<Receipt>,
     /// When the nodes last lost their replicas' health history.
     pub(crate) history_lost_at: Timestamp,
+    /// How many seconds after its start the application reads.
+    pub(crate) reads_after: u64,
+    /// What the nodes report as the time to the first read.
+    pub(crate) first_read_after: u64,
+    /// Since when workers have been failing.
+    pub(crate) failing_since: Option<Timestamp>,
     values: Vec<Value>,
     platform: Platform,
 }
 
-fn secret() -> SecretId {
+pub(crate) fn secret() -> SecretId {
     SecretId::from_entropy([1; 16])
 }
 
@@ -65,6 +76,10 @@ fn sealed() -> SealedValue {
 
 impl World {
     pub(crate) fn new(platform: Platform, on_rotate: &str) -> Self {
+        Self::at_level(4, platform, on_rotate)
+    }
+
+    pub(crate) fn at_level(level: u32, platform: Platform, on_rotate: &str) -> Self {
         let mut world = Self {
             state: State::default(),
             now: Timestamp(SECOND),
@@ -75,11 +90,14 @@ impl World {
             min_serving: 3,
             failed_check: None,
             history_lost_at: Timestamp(0),
+            reads_after: 0,
+            first_read_after: 0,
+            failing_since: None,
             values: vec![Value::Good],
             platform,
         };
         world.run(Command::Init(Box::new(fixture::init_cluster())));
-        world.run(Command::RaiseLevel { level: 3, members: [1].into() });
+        world.run(Command::RaiseLevel { level, members: [1].into() });
         world.run(Command::CreateSecret {
             id: secret(),
             name: "pw".parse().unwrap(),
@@ -106,7 +124,7 @@ impl World {
                 hostname: format!("host{number}"),
                 machine: String::new(),
             });
-            world.run(Command::NoteLevel { node, level: 3 });
+            world.run(Command::NoteLevel { node, level });
             let app = world.start(node);
             world.apps.push(app);
         }
@@ -181,6 +199,7 @@ impl World {
             id,
             version: self.current(),
             receipt: self.receipt(),
+            started_at: self.now,
             is_running: true,
             is_offline: false,
             unknown_since: None,
@@ -203,16 +222,18 @@ impl World {
     pub(crate) fn stop(&mut self, number: usize, status: ExitStatus) {
         let app = &mut self.apps[number];
         if std::mem::take(&mut app.is_running) {
-            let App { ref id, receipt, .. } = *app;
+            let App { ref id, receipt, started_at, .. } = *app;
             let end = Command::EndTask { id: id.task, node: id.node, reason: String::new() };
             self.exits.push(Exit {
                 id: id.clone(),
-                started_at: receipt.at,
+                started_at,
                 at: self.now,
                 status,
                 receipt,
                 is_restarted: self.has_restart_policy,
                 can_start: true,
+                is_removed: false,
+                active_with: None,
             });
             self.run(end);
         }
@@ -242,16 +263,50 @@ impl World {
 
     fn serves(&self, app: &App) -> bool {
         app.is_running
-            && self.value(app.version) != Value::NeverHealthy
-            && self.now.0 >= app.receipt.at.0 + START_SECONDS * SECOND
+            && ![Value::NeverHealthy, Value::WorkersFail].contains(&self.value(app.version))
+            && self.now.0 >= app.started_at.0 + START_SECONDS * SECOND
     }
 
     pub(crate) fn serving(&self) -> Vec<Version> {
         self.apps.iter().filter(|app| self.serves(app)).map(|app| app.version).collect()
     }
 
+    fn reloads(&self) -> bool {
+        self.state.services()[&service()].spec.on_rotate() == Some(OnRotate::Reload)
+    }
+
+    pub(crate) fn rollout(&self) -> Option<&Rollout> {
+        self.state.rollouts().get(&service())
+    }
+
+    /// Starts a replica, whose node then reports its read.
+    pub(crate) fn start_late(&mut self, number: usize) {
+        self.restart(number);
+        let node = self.apps[number].id.node;
+        let value = ValueKey { secret: secret(), version: self.current() };
+        if self.state.awaits_read(node, &self.state.services()[&service()], value) {
+            self.run(Command::WakeRollouts { node, services: vec![service()], read_at: self.now });
+        }
+    }
+
+    /// Gives the second version to the first replica alone.
+    pub(crate) fn begin_canary(&mut self, value: Value) {
+        self.values.push(value);
+        let version = Version::FIRST.next();
+        let items = vec![RotateItem { id: secret(), version, value: sealed() }];
+        let tasks = [self.apps[0].id.task].into();
+        self.run(Command::BeginTrial { items, results: Vec::new(), tasks, mismatches: Vec::new() });
+        self.reload(0, version);
+    }
+
+    fn reload(&mut self, number: usize, version: Version) {
+        self.apps[number].version = version;
+        self.apps[number].receipt = self.receipt();
+    }
+
     fn observe(&self) -> Observation {
         let mut observed = Observation { now: self.now, ..Default::default() };
+        observed.failing_since.extend(self.failing_since.map(|since| ("worker".to_owned(), since)));
         for app in &self.apps {
             if app.is_offline {
                 observed.offline.insert(app.id.node);
@@ -260,24 +315,39 @@ impl World {
             observed
                 .exits
                 .extend(self.exits.iter().filter(|exit| exit.id.node == app.id.node).cloned());
-            let (health, after) = if self.serves(app) {
-                (Health::Healthy, START_SECONDS)
+            let has_failing_workers = self.value(app.version) == Value::WorkersFail;
+            let age = self.now.since(app.receipt.at).as_secs();
+            let (health, since) = if self.serves(app) || has_failing_workers {
+                (Health::Healthy, Timestamp(app.started_at.0 + START_SECONDS * SECOND))
             } else {
-                (Health::Starting, 0)
+                (Health::Starting, app.receipt.at)
             };
             if app.is_running {
                 let mut replica = Replica {
                     id: app.id.clone(),
-                    started_at: app.receipt.at,
+                    started_at: app.started_at,
                     observed_at: self.now,
                     health,
-                    health_since: Timestamp(app.receipt.at.0 + after * SECOND)
-                        .max(self.history_lost_at),
+                    health_since: since.max(self.history_lost_at),
                     detail: None,
                     receipt: app.receipt,
                     is_outdated: app.version != self.current(),
-                    has_read: app.version == self.current(),
+                    has_read: app.version == self.current() && age >= self.reads_after,
+                    first_read_after: Some(Duration::from_secs(self.first_read_after)),
+                    is_checked: false,
+                    awaits_notification: self.reloads() && app.version != self.current(),
+                    refusal: None,
+                    worker_failures: Vec::new(),
                 };
+                if has_failing_workers {
+                    replica.worker_failures.push(WorkerFailures {
+                        program: "worker".to_owned(),
+                        count: age.try_into().unwrap(),
+                        first_at: app.receipt.at,
+                        last_at: self.now,
+                        status: ExitStatus::Code(1),
+                    });
+                }
                 if let Some(since) = app.unknown_since {
                     replica.health = Health::Unknown;
                     replica.health_since = since;
@@ -296,7 +366,7 @@ impl World {
         observed
     }
 
-    fn report<T>(&self, show: impl FnOnce(Report<'_>) -> T) -> Option<T> {
+    pub(crate) fn report<T>(&self, show: impl FnOnce(Report<'_>) -> T) -> Option<T> {
         let rollout = self.state.rollouts().get(&service())?;
         Some(show(Report::new(
             self.state.scoped_to(&Scope::ALL),
@@ -338,6 +408,12 @@ impl World {
                 self.step_node(number);
             }
             self.min_serving = self.min_serving.min(self.serving().len());
+            if self.apps.iter().any(|app| self.value(app.version) == Value::WorkersFail) {
+                self.failing_since.get_or_insert(self.now);
+            }
+            if self.rollout().is_some_and(|rollout| rollout.progress.is_dormant) {
+                continue;
+            }
             let Some(assessment) = self.report(|report| report.assessment) else { continue };
             let expected = self.state.rollouts()[&service()].index;
             let progress = (!assessment.is_finished).then_some(assessment.progress);
@@ -368,7 +444,11 @@ impl World {
             && !self.orders.contains(&order)
         {
             self.orders.push(order);
-            self.restart(number);
+            if !self.reloads() || !self.apps[number].is_running {
+                self.restart(number);
+            } else if self.apps[number].version != self.current() {
+                self.reload(number, self.current());
+            }
         } else if !app.is_running && self.has_restart_policy {
             self.restart(number);
         } else if let Value::ExitsAfter(seconds) = self.value(app.version)

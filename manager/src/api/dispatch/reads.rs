@@ -1,12 +1,14 @@
-//! Writes the reads that a node reports to the audit log.
+//! Writes the reads that a node reports to the audit log, and wakes the rollouts that wait for them.
 //!
 //! Invariant: the node's id and name come from its certificate. All other data is unverified, and
 //! limited in length.
 
-use keyhole_domain::{NodeId, Version};
+use std::collections::BTreeSet;
+
+use keyhole_domain::{NodeId, Timestamp, ValueKey, Version};
 use keyhole_evidence::audit::{Read, SecretRef, SecretVersionRef};
 use keyhole_proto::v1;
-use keyhole_state::{LookupIntent, State};
+use keyhole_state::{Command, LookupIntent, State};
 use tonic::Status;
 
 use crate::authz::{Authorized, act};
@@ -18,6 +20,31 @@ use crate::status::{internal, invalid};
 const MAX_READS: usize = 1_000;
 /// The most characters of a name. Valid ones are shorter.
 const MAX_NAME_CHARS: usize = 300;
+
+pub(super) async fn wake_rollouts(
+    manager: &Manager,
+    by: &Authorized<act::Report>,
+    reads: &[v1::ReportedRead],
+) -> Result<(), Status> {
+    let node = by.subject().id();
+    let (services, times): (BTreeSet<_>, BTreeSet<_>) = manager.view(by, |state| {
+        let allowed = reads.iter().take(MAX_READS).filter(|read| !read.is_refused);
+        let awaited = allowed.filter_map(|read| {
+            let service = state.find_service(&read.service, LookupIntent::Grant).ok()?;
+            let value = ValueKey {
+                secret: read.secret_id.parse().ok()?,
+                version: Version::new(read.version)?,
+            };
+            state.awaits_read(node, service, value).then_some((service.id, Timestamp(read.at)))
+        });
+        awaited.unzip()
+    });
+    if let Some(&read_at) = times.first() {
+        let services = services.into_iter().collect();
+        manager.propose(by, Command::WakeRollouts { node, services, read_at }).await?;
+    }
+    Ok(())
+}
 
 /// Returns whether the audit log has accepted the reads.
 pub(super) async fn write(

@@ -1,8 +1,11 @@
-//! Starts and describes canaries. The CLI command that starts a canary also judges it.
+//! Starts, describes and judges canaries. The CLI command that starts a canary acts on the verdict.
 
 use std::collections::BTreeSet;
+use std::time::Duration;
 
 use keyhole_domain::{NodeId, OnRotate, ReadPattern, SecretId, TaskId};
+use keyhole_evidence::nodes_to_poll;
+use keyhole_evidence::rollout::{CanaryJudge, CanaryVerdict, Report};
 use keyhole_proto::v1;
 use keyhole_state::plan::canary::{
     TaskActivity, candidates, check_mismatches, find_tasks, read_pattern, uncovered_services,
@@ -14,7 +17,8 @@ use super::to_status;
 use crate::authz::AuthorizedOperator;
 use crate::manager::Manager;
 use crate::node_poller::NodeAnswers;
-use crate::node_reports;
+use crate::node_reports::{self, HolderReports};
+use crate::rollouts::ObservedRollout;
 
 /// Turns a rotation into a canary, if the caller has asked for one.
 pub(super) async fn wrap_in_canary(
@@ -75,10 +79,57 @@ fn activity(reads: &v1::SecretReads) -> TaskActivity {
     }
 }
 
+/// A request that also lists the readers in the canary tasks of a secret.
+pub(super) fn reads_request(state: &State, secret: SecretId) -> v1::ReadsQuestion {
+    let version = state.secrets().get(&secret).and_then(|secret| secret.canary.as_ref());
+    let canaries = version.iter().flat_map(|version| &version.canaries);
+    readers_request(canaries.map(|canary| canary.task))
+}
+
 /// A request that also lists the processes of these tasks that have read the served version.
-pub(super) fn readers_request(tasks: impl Iterator<Item = TaskId>) -> v1::ReadsQuestion {
+fn readers_request(tasks: impl Iterator<Item = TaskId>) -> v1::ReadsQuestion {
     let readers_of: Vec<_> = tasks.map(|task| task.to_string()).collect();
     v1::ReadsQuestion { with_readers: !readers_of.is_empty(), readers_of, ..Default::default() }
+}
+
+/// Asks the nodes which processes have these secrets.
+pub(super) async fn poll_reads(
+    manager: &Manager,
+    by: &AuthorizedOperator,
+    secrets: &[SecretId],
+) -> Vec<(SecretId, HolderReports)> {
+    let polls = manager.view(by, |state| {
+        secrets.iter().map(|id| (reads_request(state, *id), nodes_to_poll(state, *id))).collect()
+    });
+    secrets.iter().copied().zip(HolderReports::gather_many(manager, polls).await).collect()
+}
+
+pub(super) fn verdict(
+    viewer: ScopedState<'_>,
+    question: v1::CanaryQuestion,
+    reads: &[(SecretId, HolderReports)],
+    observed: &[ObservedRollout],
+) -> v1::CanaryVerdict {
+    let rollouts =
+        observed.iter().filter_map(|ObservedRollout { rollout, observation, .. }| {
+            Some(Report::new(viewer, viewer.service(rollout.service)?, rollout, observation))
+        });
+    let judge = CanaryJudge {
+        viewer,
+        rollouts: &Vec::from_iter(rollouts),
+        soak_time: Duration::from_millis(question.soak_millis),
+        waited: Duration::from_millis(question.waited_millis),
+        has_check: question.has_check,
+    };
+    let secrets = reads
+        .iter()
+        .filter_map(|(id, reads)| Some((viewer.secret(*id)?, reads.reports(viewer.state))));
+    let (has_passed, lines) = match judge.verdict(&Vec::from_iter(secrets)) {
+        CanaryVerdict::Passed(evidence) => (v1::Verdict::Yes, evidence),
+        CanaryVerdict::Pending(awaited) => (v1::Verdict::NotKnown, vec![awaited]),
+        CanaryVerdict::Failed(reason) => (v1::Verdict::No, vec![reason]),
+    };
+    v1::CanaryVerdict { has_passed: has_passed.into(), lines }
 }
 
 /// The canary version of a secret, with the canary tasks that have this secret.

@@ -13,6 +13,7 @@ use keyhole_state::problems::Problem;
 use keyhole_state::{FindingKind, LookupIntent, Rollout, Scope, ScopedState, Service, State};
 use tonic::Status;
 
+use super::canaries;
 use crate::authz::{Authorized, AuthorizedCaller, AuthorizedOperator, act};
 use crate::manager::Manager;
 use crate::rollouts::{
@@ -28,12 +29,14 @@ pub(super) async fn status(
     by: &Authorized<act::SecretStatus>,
     request: v1::RolloutStatusRequest,
 ) -> Result<v1::RolloutList, Status> {
+    let mut secrets = Vec::new();
     let rollouts = manager.read_scoped(by, |scoped| {
         let mut carriers = BTreeSet::new();
         for text in &request.secrets {
             let secret = scoped
                 .find_secret(text, LookupIntent::Show)
                 .map_err(|rejection| rejected(&rejection))?;
+            secrets.push(secret.id);
             carriers.extend(scoped.state.secret_and_results(secret.id).map(|carrier| carrier.id));
         }
         let named = request.services.iter().filter_map(|id| scoped.service(id.parse().ok()?));
@@ -42,12 +45,21 @@ pub(super) async fn status(
         let rollouts = services.into_iter().filter_map(|id| rollout_or_idle(scoped.state, id));
         Ok::<_, Status>(with_silent_nodes(scoped.state, rollouts.collect()))
     })?;
+    // The reads come first, so that the health is newer than the evidence of a read.
+    let canary_reads = match request.canary {
+        Some(question) => Some((question, canaries::poll_reads(manager, by, &secrets).await)),
+        None => None,
+    };
     let observed = poll(manager, by, rollouts, Purpose::Show).await;
+    let canary = canary_reads.map(|(question, reads)| {
+        manager.read_scoped(by, |scoped| canaries::verdict(scoped, question, &reads, &observed))
+    });
     let describe = if request.with_replicas { info_with_replicas } else { info };
     let rollouts = manager.read_scoped(by, |scoped| {
         observed.iter().filter_map(|rollout| describe(scoped, rollout)).collect()
     });
     Ok(v1::RolloutList {
+        canary,
         rollouts,
         age: observed.iter().map(|rollout| rollout.age).max().unwrap_or(0),
     })
@@ -76,7 +88,7 @@ pub(super) fn causes_restarts(state: &State, secret: SecretId) -> bool {
     let mut services =
         state.secret_and_results(secret).flat_map(|carrier| state.users_of(carrier.id));
     services.any(|service| {
-        service.spec.is_paced()
+        service.spec.restarts()
             && (state.rollouts().contains_key(&service.id) || state.level() < min_level::ROLLOUTS)
     })
 }
@@ -146,6 +158,8 @@ fn info(scoped: ScopedState<'_>, observed: &ObservedRollout) -> Option<v1::Rollo
         summary: report.summary(),
         advice: report.advice(),
         notes: report.notes(),
+        remarks: report.remarks(),
+        is_notifying: report.is_notifying(),
         restart_warning: report
             .restart_warning()
             .or_else(|| unknown_health(scoped, service)?.restart_warning),
@@ -165,7 +179,7 @@ fn unknown_health(scoped: ScopedState<'_>, service: &Service) -> Option<v1::Roll
         info.service = service.name.to_string();
         info.summary = Some(format!("its health is unknown, because {cause}"));
         info.advice = vec!["to see what to upgrade: keyhole status".to_owned()];
-        if service.spec.is_paced() {
+        if service.spec.restarts() {
             info.restart_warning = Some(format!("restarts are suspended, because {cause}"));
         }
     }
@@ -226,7 +240,9 @@ pub(super) async fn problems(
         let mut visible: Vec<_> = state
             .rollouts()
             .values()
-            .filter(|rollout| scoped.service(rollout.service).is_some())
+            .filter(|rollout| {
+                !rollout.progress.is_dormant && scoped.service(rollout.service).is_some()
+            })
             .collect();
         visible.sort_by_key(|rollout| Reverse(rollout.index));
         let mut older = visible.split_off(visible.len().min(SERVICES_PER_POLL));

@@ -74,7 +74,7 @@ async fn gather(
     let mut is_any_rotated = false;
     for id in ids {
         manager.view(by, |state| {
-            polls.push((reads_request(state, *id), nodes_to_poll(state, *id)));
+            polls.push((canaries::reads_request(state, *id), nodes_to_poll(state, *id)));
             is_any_rotated |= state.rotations().contains_key(id);
         });
     }
@@ -97,12 +97,6 @@ async fn gather(
         tokio::task::yield_now().await;
     }
     statuses
-}
-
-fn reads_request(state: &State, secret: SecretId) -> v1::ReadsQuestion {
-    let version = state.secrets().get(&secret).and_then(|secret| secret.canary.as_ref());
-    let canaries = version.iter().flat_map(|version| &version.canaries);
-    canaries::readers_request(canaries.map(|canary| canary.task))
 }
 
 fn describe(

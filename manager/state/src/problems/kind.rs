@@ -81,13 +81,15 @@ kinds! {
     NoFiles "no_files" "NO FILES" Critical;
     /// Tasks have crashed or turned unhealthy after a change.
     TasksFailing "tasks_end" "TASKS END" Critical;
-    /// `--on-rotate restart` has stopped, or cannot restart a task.
+    /// A rollout has paused, or cannot restart or notify a task.
     Restart "restart" "RESTART" Warning;
+    /// A job has failed in its first run with a new version.
+    JobFailed "job_failed" "JOB FAILED" Warning;
     /// A certificate does not match its key.
     Mismatch "mismatch" "MISMATCH" Warning;
     /// A task was refused its start.
     Refused "refused" "REFUSED" Warning;
-    /// Tasks are being restarted for a new version.
+    /// Tasks are being restarted or notified for a new version, or none is healthy with it.
     Rollout "rollout" "ROLLOUT" Warning;
     /// A value in use or a certificate has expired.
     Expired "ended" "ENDED" Critical;

@@ -6,9 +6,9 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use keyhole_domain::{SecretId, ServiceId, Timestamp, Version, min_level};
 
-use super::{ChangedSecret, Restart, Rollout, RolloutChange, RolloutProgress};
+use super::{ChangedSecret, FindingKind, Restart, Rollout, RolloutChange, RolloutProgress};
 use crate::apply::CommandEffects;
-use crate::{Command, Envelope, Grant, RowKey, Service, State};
+use crate::{Command, Envelope, Grant, RowKey, Service, ServiceSpec, State};
 
 const MAX_EARLIER_CHANGES: usize = 3;
 /// If a command changes more secrets than this, each service records only its own.
@@ -36,6 +36,7 @@ impl Rollout {
                     since: failure.since,
                     change: self.change.revision.index,
                     refusal: None,
+                    first_read_millis: None,
                 });
                 pause.get_or_insert_with(|| failure.finding.clone());
             }
@@ -73,7 +74,7 @@ impl State {
             effects
                 .rows
                 .extend(std::mem::take(&mut self.rollouts).into_keys().map(RowKey::Rollout));
-            let paced = self.services.values().filter(|service| service.spec.is_paced());
+            let paced = self.services.values().filter(|service| self.paces(&service.spec));
             switches.extend(paced.flat_map(Service::live_grants).map(|grant| (grant.secret, None)));
         }
 
@@ -155,8 +156,26 @@ impl State {
         if service.index != self.index {
             return BTreeSet::new();
         }
-        let changed = self.replaced_secrets(&before.grants, &service.spec.grants);
-        if before.is_paced() != service.spec.is_paced() {
+        let mut changed = self.replaced_secrets(&before.grants, &service.spec.grants);
+        let returning = self.returning_secrets(before, &service.spec);
+        if self.is_other_action(before, &service.spec) {
+            // The new action takes over, unless the rollout has paused because of its value.
+            if let Some(rollout) = self.rollouts.get(&id)
+                && rollout
+                    .progress
+                    .pause
+                    .as_ref()
+                    .is_none_or(|cause| cause.kind == FindingKind::UnhandledSignal)
+            {
+                let change = RolloutChange {
+                    revision: self.revision(),
+                    at,
+                    is_urgent: false,
+                    ..rollout.change.clone()
+                };
+                self.begin_rollout(id, BTreeSet::new(), change, effects);
+            }
+        } else if before.restarts() != service.spec.restarts() {
             // A new `--on-rotate` takes effect at the next rotation.
             self.remove_rollout(id, effects);
         } else if changed.is_empty()
@@ -166,7 +185,7 @@ impl State {
             let is_spec_unchanged = *before == service.spec;
             if is_spec_unchanged && rollout.progress.pause.is_some() {
                 rollout.progress.restarts.clear();
-            } else if !is_spec_unchanged && service.spec.is_paced() {
+            } else if !is_spec_unchanged && service.spec.restarts() {
                 rollout.keep_lost_replicas();
             }
             rollout.progress.failure = None;
@@ -174,7 +193,27 @@ impl State {
             rollout.index = self.index;
             effects.rows.insert(RowKey::Rollout(id));
         }
+        if !returning.is_empty() {
+            changed.extend(self.join_rollout(id, returning, effects));
+        }
         changed
+    }
+
+    /// Whether one `--on-rotate` has replaced another, and the leader paces both.
+    fn is_other_action(&self, before: &ServiceSpec, after: &ServiceSpec) -> bool {
+        self.level >= min_level::PACED_NOTIFICATIONS
+            && before.on_rotate().zip(after.on_rotate()).is_some_and(|(old, new)| old != new)
+    }
+
+    /// The secrets of the new files of a notified service. A program may remember other content
+    /// under the same name, which only its node knows.
+    fn returning_secrets(&self, before: &ServiceSpec, after: &ServiceSpec) -> BTreeSet<SecretId> {
+        if after.restarts() || !self.paces(after) {
+            return BTreeSet::new();
+        }
+        let targets: BTreeSet<_> = before.grants.iter().map(|grant| &grant.target).collect();
+        let added = after.grants.iter().filter(|grant| !targets.contains(&grant.target));
+        added.map(|grant| grant.secret).collect()
     }
 
     /// The old and new secret of each target that is in both lists with different content.
@@ -202,20 +241,32 @@ impl State {
         id: ServiceId,
         effects: &mut CommandEffects,
     ) -> BTreeSet<SecretId> {
-        let paced = self.services.get(&id).filter(|service| service.spec.is_paced());
+        let paced = self.services.get(&id).filter(|service| self.paces(&service.spec));
         let granted = paced
             .into_iter()
             .flat_map(Service::live_grants)
             .filter_map(|grant| self.secrets.get(&grant.secret));
-        let mut rotated: BTreeSet<SecretId> =
+        let rotated: BTreeSet<SecretId> =
             granted.filter(|secret| secret.last > Version::FIRST).map(|secret| secret.id).collect();
-        // A new change would resume a paused rollout.
-        if let Some(rollout) = self.rollouts.get_mut(&id) {
-            rollout.secrets.append(&mut rotated);
+        self.join_rollout(id, rotated, effects)
+    }
+
+    /// Adds secrets to an active rollout, because a new change would resume it if it is paused.
+    /// Returns them if they need a new rollout.
+    fn join_rollout(
+        &mut self,
+        id: ServiceId,
+        mut secrets: BTreeSet<SecretId>,
+        effects: &mut CommandEffects,
+    ) -> BTreeSet<SecretId> {
+        if let Some(rollout) =
+            self.rollouts.get_mut(&id).filter(|rollout| !rollout.progress.is_dormant)
+        {
+            rollout.secrets.append(&mut secrets);
             rollout.index = self.index;
             effects.rows.insert(RowKey::Rollout(id));
         }
-        rotated
+        secrets
     }
 
     /// The secrets that an operator would roll back to undo the change: template inputs rather than
@@ -278,7 +329,13 @@ impl State {
         secrets.retain(|id| self.secrets.contains_key(id));
         secrets.extend(carriers);
         earlier.drain(..earlier.len().saturating_sub(MAX_EARLIER_CHANGES));
-        let progress = RolloutProgress { pause: None, active_at: change.at, ..progress };
+        let progress = RolloutProgress {
+            pause: None,
+            active_at: change.at,
+            has_run: false,
+            is_dormant: false,
+            ..progress
+        };
         self.rollouts.insert(
             service,
             Rollout { service, index: self.index, secrets, change, earlier, progress },

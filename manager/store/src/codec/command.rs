@@ -64,6 +64,7 @@ oneof!(Command as envelope::Command,
         ConfirmRevocations { node, revision }
         ForgetCache { node, revision, services }
         UpdateRollouts { updates }
+        WakeRollouts { node, services, read_at }
         ForgetOrigin { id }
         BeginTrial { items, results, tasks, mismatches }
         EndTrial { id, version, has_passed, reason }

@@ -11,7 +11,8 @@ use super::wire::{WireForm, convert, enumeration, mandatory, record};
 
 enumeration!(Platform as v1::Platform { Unit, Container, Pod, Supervised, Job, Process });
 enumeration!(FindingKind as v1::FindingKind {
-    UnhandledSignal, Crashed, KeepsExiting, RestartFailed, Refused, Missing, Unhealthy, Unread, Stopping, Monitored
+    UnhandledSignal, Crashed, KeepsExiting, RestartFailed, Refused, Missing, Unhealthy, Unread, Stopping, Monitored,
+    FirstRunFailed
 });
 
 record!(Rollout as v1::RolloutRow, "rollout." {
@@ -24,13 +25,13 @@ record!(ChangedSecret as v1::ChangedSecret, "rollout." {
     id, previous
 });
 record!(RolloutProgress as v1::RolloutProgress, "rollout." {
-    restarts, pause, failure, active_at, judged_until, skipped
+    restarts, pause, failure, active_at, judged_until, skipped, has_run, is_dormant
 });
 record!(ReplicaRef as v1::ReplicaRef, "rollout." {
     node, task, name, run, platform
 });
 record!(Restart as v1::RestartRecord, "rollout." {
-    replica, since, change, refusal
+    replica, since, change, refusal, first_read_millis
 });
 record!(Finding as v1::FindingRecord, "rollout." {
     replica, kind, detail

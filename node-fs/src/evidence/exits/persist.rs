@@ -6,13 +6,14 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use keyhole_domain::{TaskId, Timestamp};
+use keyhole_view::readers::WorkerFailures;
 use serde::{Deserialize, Serialize};
 
-use super::{Exit, ExitLog, Receipt, Run};
+use super::{Exit, ExitLog, Receipt, ReceivedVersions, Run, SavedCrashWatches, Table};
 use crate::kernel::clock::now;
 use crate::kernel::process_handle::ProcessHandle;
 use crate::kernel::processes::boot_id;
-use crate::memory::state_file::{StateContent, StateFile, Stored};
+use crate::memory::state_file::{StateContent, StateFile, Stored, decode_exact};
 
 /// Changes within this time are written together. Each watched process adds a millisecond, because
 /// the file grows.
@@ -21,8 +22,18 @@ const SAVE_DELAY: Duration = Duration::from_millis(50);
 const RECEIPT_GRACE_NANOS: u64 = 10_000_000_000;
 
 /// The content of the file `exits`.
-#[derive(Debug, Serialize, Deserialize)]
+#[derive(Debug, Default, Serialize, Deserialize)]
 pub struct SavedExits {
+    runs: SavedRuns,
+    task_versions: BTreeMap<TaskId, ReceivedVersions>,
+    /// In the order of the exits.
+    exit_versions: Vec<ReceivedVersions>,
+    worker_failures: WorkerFailures,
+}
+
+/// The whole content in format 1.
+#[derive(Debug, Default, Serialize, Deserialize)]
+struct SavedRuns {
     boot: Option<String>,
     receipts: BTreeMap<TaskId, Receipt>,
     watched: Vec<Run>,
@@ -32,10 +43,43 @@ pub struct SavedExits {
 
 impl StateContent for SavedExits {
     const NAME: &str = "exits";
-    const FORMAT: u32 = 1;
+    const FORMAT: u32 = 2;
 
     fn from_release_0_3(_: &[u8]) -> Option<Self> {
         None
+    }
+
+    fn from_older_format(format: u32, body: &[u8]) -> Option<Self> {
+        if format == 1 { Some(Self { runs: decode_exact(body)?, ..Self::default() }) } else { None }
+    }
+}
+
+impl Table {
+    fn load<T: StateContent>(&mut self, data_dir: &Path) -> Option<T> {
+        match StateFile::new(data_dir).load() {
+            Stored::Loaded(saved) => saved,
+            Stored::Lost => {
+                self.lost_at = Some(now());
+                None
+            }
+        }
+    }
+
+    pub(super) fn restore(&mut self, saved: SavedExits) {
+        let SavedRuns { boot, receipts, watched, exits, lost_at } = saved.runs;
+        self.exits = exits;
+        for (exit, versions) in self.exits.iter_mut().zip(saved.exit_versions) {
+            exit.versions = versions;
+        }
+        self.lost_at = lost_at;
+        self.worker_failures = saved.worker_failures;
+        // A reboot is not a crash.
+        if boot == boot_id().ok() {
+            self.receipts = receipts;
+            self.versions = saved.task_versions;
+            self.watched =
+                watched.into_iter().map(|run| ((run.task, run.process), (run, None))).collect();
+        }
     }
 }
 
@@ -43,24 +87,16 @@ impl ExitLog {
     /// Continues with what the previous worker has saved.
     pub fn resume(self: &Arc<Self>, data_dir: &Path) {
         let mut table = self.table.lock();
-        let saved = match StateFile::<SavedExits>::new(data_dir).load() {
-            Stored::Loaded(Some(saved)) => saved,
-            Stored::Loaded(None) => return,
-            Stored::Lost => {
-                table.lost_at = Some(now());
-                return self.changed.notify_one();
-            }
-        };
-        table.exits = saved.exits;
-        table.lost_at = saved.lost_at;
-        // A reboot is not a crash.
-        if saved.boot != boot_id().ok() {
-            return;
+        if let Some(saved) = table.load(data_dir) {
+            table.restore(saved);
         }
-        table.receipts = saved.receipts;
-        for run in saved.watched {
-            let key = (run.task, run.process);
-            table.watched.insert(key, (run, None));
+        if let Some(saved) = table.load(data_dir) {
+            table.import(saved);
+        }
+        if table.lost_at.is_some() {
+            self.changed.notify_one();
+        }
+        for &key in table.watched.keys() {
             // In the background, because readers wait for this worker.
             let exits = self.clone();
             self.runtime.spawn(async move {
@@ -100,15 +136,27 @@ impl ExitLog {
         table.receipts.retain(|task, receipt| {
             receipt.at > recent || watched.contains(task) || live.contains_key(task)
         });
-        let saved = SavedExits {
+        let Table { receipts, versions, .. } = &mut *table;
+        versions.retain(|task, _| receipts.contains_key(task));
+        for received in versions.values_mut().filter(|received| !received.is_new_at(now())) {
+            received.forget_if_many();
+        }
+        let runs = SavedRuns {
             boot,
             receipts: table.receipts.clone(),
             watched: table.watched.values().map(|(run, _)| run.clone()).collect(),
             exits: table.exits.clone(),
             lost_at: table.lost_at,
         };
+        let saved = SavedExits {
+            runs,
+            task_versions: table.versions.clone(),
+            exit_versions: table.exits.iter().map(|exit| exit.versions.clone()).collect(),
+            worker_failures: table.worker_failures.clone(),
+        };
         drop(table);
-        if let Err(error) = StateFile::new(data_dir).save(&saved) {
+        let imported = StateFile::<SavedCrashWatches>::new(data_dir);
+        if let Err(error) = StateFile::new(data_dir).save(&saved).and_then(|()| imported.remove()) {
             tracing::warn!(
                 %error,
                 "cannot save the record of program exits; a worker restart would lose it"

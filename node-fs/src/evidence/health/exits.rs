@@ -2,6 +2,7 @@
 
 use std::collections::BTreeSet;
 
+use keyhole_domain::{Timestamp, Verdict};
 use keyhole_proto::v1::{self, Platform};
 use prost::Message;
 
@@ -10,10 +11,13 @@ use super::replicas::Replica;
 use super::run_report;
 use crate::evidence::exits::Exit;
 use crate::evidence::workload::Workload;
-use crate::kernel::systemd::UnitState;
+use crate::kernel::process_handle::TICK_NANOS;
+use crate::kernel::systemd::{self, UnitState};
 
 /// The position of the exit code in a wait(2) status.
 const EXIT_CODE_SHIFT: u32 = 8;
+/// systemd logs a stop after it has sent the signal, so the exit may come first.
+const STOP_LOG_DELAY_NANOS: u64 = 1_000_000_000;
 
 /// Reports the exits of one service, and caches final results in each [`Exit`].
 pub(super) fn report(
@@ -32,14 +36,58 @@ pub(super) fn report(
         exit.is_replaced |= !later.insert(exit.run.workload.clone());
         let cached = exit.report.as_deref().and_then(|bytes| v1::ExitReport::decode(bytes).ok());
         let mut report = cached.unwrap_or_else(|| classify(exit, &running, platforms));
-        if !exit.is_replaced && !report.is_stopped {
-            let state = platforms.query(&exit.run.workload);
-            exit.is_replaced = matches!(state, WorkloadState::Removed);
-            report.can_start = state.down_reason().is_some();
+        if !exit.is_replaced {
+            add_current_state(&mut report, exit, &platforms.query(&exit.run.workload));
         }
         reports.push(report);
     }
     reports
+}
+
+/// Adds what has become of a workload since its last exit.
+fn add_current_state(report: &mut v1::ExitReport, exit: &mut Exit, state: &WorkloadState) {
+    report.can_start = !report.is_stopped && state.down_reason().is_some();
+    match state {
+        WorkloadState::Removed => {
+            report.is_removed = true;
+            exit.is_replaced = true;
+            exit.report = Some(report.encode_to_vec());
+        }
+        WorkloadState::Unit(unit) if unit.remains_active() => {
+            report.is_active = true;
+            let values = exit.versions.values();
+            report.versions =
+                values.map(|value| (value.secret.to_string(), value.version.get())).collect();
+        }
+        _ => {}
+    }
+}
+
+/// Whether the platform's log shows that somebody has asked for this exit.
+fn logged_stop(exit: &Exit, report: &v1::ExitReport, platforms: &mut Platforms) -> Verdict {
+    let has_succeeded = report.status == Some(0);
+    match &exit.run.workload {
+        Workload::Docker(id) if !has_succeeded => platforms.was_container_stopped(id, exit),
+        // The journal is slow, so it is not asked about each run of a job or a crash loop.
+        Workload::Unit(_) if exit.is_replaced && (has_succeeded || report.is_restarted) => {
+            Verdict::Unknown
+        }
+        Workload::Unit(name)
+            if platforms.unit(name).is_some_and(|unit| !(has_succeeded && unit.is_job())) =>
+        {
+            // The restart that began this run is logged just before it.
+            let since = Timestamp(exit.started_at.0 + 2 * TICK_NANOS);
+            match systemd::has_logged_stop(name, since, Timestamp(exit.at.0 + STOP_LOG_DELAY_NANOS))
+            {
+                Ok(true) => Verdict::Yes,
+                Ok(false) => Verdict::No,
+                Err(_) => Verdict::Unknown,
+            }
+        }
+        // The managers ignore the exits of a pod that somebody has deleted.
+        Workload::Pod(_) => Verdict::No,
+        _ => Verdict::Unknown,
+    }
 }
 
 fn classify(exit: &mut Exit, running: &[&Replica], platforms: &mut Platforms) -> v1::ExitReport {
@@ -80,8 +128,12 @@ fn classify(exit: &mut Exit, running: &[&Replica], platforms: &mut Platforms) ->
         }
         WorkloadState::Removed | WorkloadState::NoPlatform => {}
     }
-    report.is_stopped =
-        report.is_stopped || report.status != Some(0) && platforms.was_stopped(exit);
+    if !report.is_stopped && !report.is_out_of_memory {
+        let verdict = logged_stop(exit, &report, platforms);
+        report.is_stopped = verdict == Verdict::Yes;
+        report.is_unasked = verdict == Verdict::No;
+    }
+    report.is_restarted |= !is_final && !report.is_stopped && state.always_restarts();
     report.run = Some(run_report(run.task, run.process, &status, exit.started_at, exit.receipt));
     if is_final {
         exit.report = Some(report.encode_to_vec());

@@ -4,7 +4,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::io::ErrorKind;
 use std::path::{Path, PathBuf};
 
-use keyhole_domain::SHORT_ID_LEN;
+use keyhole_domain::{SHORT_ID_LEN, Verdict};
 use keyhole_proto::v1::{Platform, ReplicaHealth};
 
 use crate::evidence::exits::{Exit, Run};
@@ -45,6 +45,8 @@ pub(super) struct RunStatus {
     pub(super) platform: Platform,
     pub(super) health: ReplicaHealth,
     pub(super) detail: Option<String>,
+    /// Whether `health` rests on a check of the application.
+    pub(super) is_checked: bool,
 }
 
 #[derive(Debug, Default)]
@@ -70,6 +72,15 @@ impl WorkloadState {
         }
     }
 
+    /// Whether a restart policy starts the workload again after any exit.
+    pub(super) fn always_restarts(&self) -> bool {
+        match self {
+            Self::Unit(unit) => unit.text("Restart") == "always",
+            Self::Container(container) => container.is_swarm_task() || container.always_restarts(),
+            _ => false,
+        }
+    }
+
     pub(super) fn status(&self, run: &Run) -> RunStatus {
         let (name, platform) = self.name_and_platform(run);
         let (health, detail) = match self {
@@ -86,6 +97,7 @@ impl WorkloadState {
             platform,
             health,
             detail: (health != ReplicaHealth::Healthy).then_some(detail),
+            is_checked: matches!(self, Self::Container(container) if container.has_health_check()),
         }
     }
 
@@ -198,14 +210,27 @@ impl Platforms {
         self.cache.get(workload).cloned().unwrap_or(WorkloadState::NoPlatform)
     }
 
+    pub(super) fn unit(&mut self, name: &str) -> Option<UnitState> {
+        match self.query(&Workload::Unit(name.to_owned())) {
+            WorkloadState::Unit(unit) => Some(unit),
+            _ => None,
+        }
+    }
+
     /// Whether somebody has asked Docker to stop the container of this exit.
-    pub(super) fn was_stopped(&mut self, exit: &Exit) -> bool {
-        let Workload::Docker(id) = &exit.run.workload else { return false };
-        let sockets = self.sockets(&exit.run.workload);
-        let mut answering = sockets.iter().filter(|socket| !self.hung.contains(*socket));
-        answering.any(|socket| {
-            engine::was_stopped(socket, id, exit.started_at, exit.at).unwrap_or(false)
-        })
+    pub(super) fn was_container_stopped(&mut self, id: &str, exit: &Exit) -> Verdict {
+        let stop_signal = match self.query(&exit.run.workload) {
+            WorkloadState::Container(container) => Some(container.stop_signal()),
+            _ => None,
+        };
+        self.sockets(&exit.run.workload)
+            .iter()
+            .filter(|socket| !self.hung.contains(*socket))
+            .filter_map(|socket| {
+                engine::was_stopped(socket, id, stop_signal, exit.started_at, exit.at).ok()
+            })
+            .find(|verdict| *verdict != Verdict::Unknown)
+            .unwrap_or(Verdict::Unknown)
     }
 
     /// The unit that runs a container. Its main process is Podman's monitor, or a client that names

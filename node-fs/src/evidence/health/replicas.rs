@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
-use keyhole_domain::{ReadPattern, SecretId, TaskId, Timestamp};
+use keyhole_domain::{AssignedTask, OnRotate, ReadPattern, SecretId, TaskId, Timestamp};
 use keyhole_proto::v1::{self, ReplicaHealth};
 use keyhole_view::readers::ProcessId;
 
@@ -14,9 +14,10 @@ use crate::evidence::exits::Run;
 use crate::evidence::main_processes::{container_main_processes, main_process};
 use crate::evidence::members::{MemberSearch, TaskMembers};
 use crate::evidence::readers::VersionUse;
+use crate::evidence::reload_history::LastReload;
 use crate::evidence::workload::Workload;
 use crate::kernel::clock::now;
-use crate::kernel::process_handle::{ProcessHandle, started_at};
+use crate::kernel::process_handle::{ProcessHandle, TICK_NANOS, started_at};
 use crate::memory::registry::{Task, TaskKind};
 
 /// After this long without a survey, it is unknown when a replica's health changed.
@@ -31,6 +32,16 @@ pub(super) struct Replica {
     pub(super) processes: Vec<ProcessId>,
     pub(super) status: RunStatus,
     pub(super) report: v1::ReplicaReport,
+    /// Its files at the beginning of the survey.
+    pub(super) assigned: AssignedTask,
+    /// The notification that it waits for, and is ready for.
+    pub(super) due_notification: Option<OnRotate>,
+}
+
+impl Replica {
+    pub(super) fn open_processes(&self) -> Vec<ProcessHandle> {
+        self.processes.iter().copied().filter_map(ProcessHandle::open).collect()
+    }
 }
 
 #[derive(Debug, Default)]
@@ -87,14 +98,18 @@ impl<'a> ReplicaSearch<'a> {
         requests: &BTreeMap<String, v1::HealthQuestion>,
     ) -> BTreeMap<String, Vec<Replica>> {
         let live = self.sources.updater.tasks();
+        let assignment = self.sources.updater.assignment();
         let mut tasks = Vec::new();
-        for assigned in
-            self.sources.updater.assignment().tasks.iter().filter(|task| task.rejected.is_none())
-        {
+        for assigned in assignment.tasks.iter().filter(|task| task.rejected.is_none()) {
             if let (Some(request), Some(task)) =
                 (requests.get(assigned.service.as_str()), live.get(&assigned.id))
             {
-                tasks.push((request, task, Workload::identify(&self.sources.cgroups, task, None)));
+                tasks.push((
+                    request,
+                    assigned,
+                    task,
+                    Workload::identify(&self.sources.cgroups, task, None),
+                ));
             }
         }
         let units = tasks.iter().filter_map(|(.., workload)| match workload {
@@ -103,7 +118,7 @@ impl<'a> ReplicaSearch<'a> {
         });
         self.platforms.load_units(&Vec::from_iter(units));
         let mut replicas: BTreeMap<String, Vec<Replica>> = BTreeMap::new();
-        for (request, task, workload) in tasks {
+        for (request, assigned, task, workload) in tasks {
             let (members, usage) = self.sources.readers.version_use(
                 task,
                 &read_patterns(request),
@@ -111,7 +126,7 @@ impl<'a> ReplicaSearch<'a> {
                 &mut self.members,
             );
             for pids in self.main_processes(task, &workload, &members) {
-                let replica = self.replica(task, &pids, &members, &usage);
+                let replica = self.replica(request, assigned, task, &pids, &members, &usage);
                 replicas.entry(request.service.clone()).or_default().extend(replica);
             }
         }
@@ -146,18 +161,20 @@ impl<'a> ReplicaSearch<'a> {
 
     fn replica(
         &mut self,
+        request: &v1::HealthQuestion,
+        assigned: &AssignedTask,
         task: &Arc<Task>,
         pids: &[u32],
         members: &TaskMembers,
         usage: &VersionUse,
     ) -> Option<Replica> {
-        let exits = &self.sources.crash_watcher.exits;
+        let exits = &self.sources.exits;
         let mut handles: Vec<ProcessHandle> = pids
             .iter()
             .filter_map(|pid| ProcessHandle::open(members.processes.get(pid)?.id(*pid)))
             .collect();
         handles.sort_by_key(|process| process.id.start_order());
-        let (run, status) = match handles.first() {
+        let (run, mut status) = match handles.first() {
             Some(main) => self.describe(task, main)?,
             None => idle_pod(task)?,
         };
@@ -179,27 +196,70 @@ impl<'a> ReplicaSearch<'a> {
 
         let started_at = handles.last().map_or(task.since, |newest| started_at(newest.id));
         let receipt = exits.receipt(task.id).unwrap_or_default();
+        let failed_reload = self.judge_unit(request, assigned, &run, &mut status);
+        let health_since = self.history.since(&run, status.health, started_at).max(started_at);
+        let earliest_start = Timestamp(started_at.0.saturating_sub(2 * TICK_NANOS));
+        let first_read = usage.first_read_since(earliest_start);
+        let processes: Vec<_> = handles.iter().map(|process| process.id).collect();
         let report = v1::ReplicaReport {
             run: Some(run_report(task.id, run.process, &status, started_at, receipt)),
             health: status.health.into(),
-            health_since: self.history.since(&run, status.health, started_at).max(started_at).0,
+            // No survey may have seen the unit between two failed reloads.
+            health_since: failed_reload.map_or(health_since, |last| last.at.max(health_since)).0,
             detail: status.detail.clone(),
             is_outdated: usage.is_outdated(container.as_ref(), &self.sources.cgroups),
             has_read,
+            is_checked: status.is_checked,
+            first_read_after: first_read.map(|at| at.0.saturating_sub(started_at.0)),
+            worker_failures: exits.worker_failures(&processes, receipt),
+            ..Default::default()
         };
-        Some(Replica {
+        let mut replica = Replica {
             task: task.clone(),
             run,
-            processes: handles.iter().map(|process| process.id).collect(),
+            processes,
             status,
             report,
-        })
+            assigned: assigned.clone(),
+            due_notification: None,
+        };
+        let is_retry = failed_reload.is_some_and(|last| last.change != Some(request.change));
+        replica.add_notification(is_retry, self.platforms, self.sources);
+        Some(replica)
+    }
+
+    /// Corrects the status of a unit that gets new versions without a restart. Returns Keyhole's last
+    /// reload, if the unit's last reload has failed.
+    fn judge_unit(
+        &mut self,
+        request: &v1::HealthQuestion,
+        assigned: &AssignedTask,
+        run: &Run,
+        status: &mut RunStatus,
+    ) -> Option<LastReload> {
+        let WorkloadState::Unit(unit) = self.platforms.query(&run.workload) else { return None };
+        if assigned.on_rotate != Some(OnRotate::Reload) {
+            // A probe runs at the start, and not after a signal.
+            status.is_checked |= !request.never_stops && unit.has_start_probe();
+            return None;
+        }
+        status.is_checked = unit.has_reload_probe();
+        let last = self.sources.notifier.history.last(run.task)?;
+        if unit.is_reloading() {
+            status.health = ReplicaHealth::Starting;
+            status.detail = Some("it is reloading".to_owned());
+        } else if status.health == ReplicaHealth::Healthy && unit.has_failed_reload() {
+            status.health = ReplicaHealth::Unhealthy;
+            status.detail = Some(format!("its reload has failed: {}", unit.text("ReloadResult")));
+            return Some(last);
+        }
+        None
     }
 
     /// Returns the run of a main process and its status, or `None` if the process is only a helper
     /// of its container, or a leftover.
     fn describe(&mut self, task: &Task, main: &ProcessHandle) -> Option<(Run, RunStatus)> {
-        let mut run = self.sources.crash_watcher.exits.describe(task, main, None);
+        let mut run = self.sources.exits.describe(task, main, None);
         let is_own_cgroup = task.cgroup().is_some_and(|cgroup| cgroup.own);
         match self.platforms.query(&run.workload) {
             WorkloadState::Container(container) if container.state.pid != main.id.pid => {
@@ -223,7 +283,7 @@ impl<'a> ReplicaSearch<'a> {
             let unit_status = self.platforms.query(&run.workload).status(&run);
             status = match unit_status.health {
                 ReplicaHealth::Healthy => {
-                    RunStatus { health: status.health, detail: status.detail, ..unit_status }
+                    RunStatus { name: unit_status.name, platform: unit_status.platform, ..status }
                 }
                 _ => unit_status,
             };

@@ -1,4 +1,4 @@
-//! Carries out the restarts that the leader orders.
+//! Carries out the restarts and notifications that the leader orders.
 //!
 //! Invariant: an order names only a run of one of this node's tasks. The node itself knows which
 //! unit or container that is, so no manager can make it restart anything else.
@@ -93,6 +93,19 @@ impl RestartOrders {
             let mut fail = |reason| {
                 failed_orders.push(v1::FailedOrder { order: Some(order.clone()), why: reason })
             };
+            if let Some(replica) = replica
+                && request.never_stops
+            {
+                // With this entry, a run that exits from now on is not started for the same change.
+                let order = self.started.entry(key.clone());
+                let order = order.or_insert_with(|| Order::new(None, state.always_restarts()));
+                if request.may_act && order.error.is_none() {
+                    order.error = replica
+                        .notify(request, replicas, sources)
+                        .err()
+                        .map(|error| error.to_string());
+                }
+            }
             let started = self.started.get_mut(&key);
             if replica.is_none() && matches!(state, WorkloadState::Removed) {
                 fail(None);
@@ -123,29 +136,17 @@ impl RestartOrders {
         sources: &HealthSources,
     ) -> io::Result<Order> {
         if let Some(replica) = replica {
-            sources.crash_watcher.exits.mark_restart_ordered(&replica.processes);
-            if let Some(assigned) = sources.updater.assignment().find(replica.task.id) {
-                let values: Vec<_> = assigned.grants.iter().map(|grant| grant.value).collect();
-                sources.crash_watcher.start_on_signal(
-                    assigned.id,
-                    &values,
-                    open_processes(replica),
-                    true,
-                );
-                if assigned.is_canary && replica.task.pod().is_none() {
-                    self.transfer_canary(replica)?;
-                }
+            sources.exits.mark_restart_ordered(&replica.processes);
+            let assigned = &replica.assigned;
+            let values = assigned.grants.iter().map(|grant| grant.value);
+            sources.exits.record_versions(assigned.id, values.collect());
+            if assigned.is_canary && replica.task.pod().is_none() {
+                self.transfer_canary(replica)?;
             }
         }
         let is_signal = matches!(action, Action::Signal { .. });
         let thread = Builder::new().name("restart".to_owned()).spawn(move || action.run())?;
-        Ok(Order {
-            thread: Some(thread),
-            error: None,
-            is_signal,
-            was_down: false,
-            last_mentioned: Instant::now(),
-        })
+        Ok(Order::new(Some(thread), is_signal))
     }
 
     /// Marks the task as restarting, so that its successor gets the canary version. A volume
@@ -158,7 +159,7 @@ impl RestartOrders {
             set_restarting(&task);
             return Ok(());
         }
-        let processes = open_processes(canary);
+        let processes = canary.open_processes();
         Builder::new()
             .name("canary".to_owned())
             .spawn(move || {
@@ -171,10 +172,14 @@ impl RestartOrders {
 }
 
 impl Order {
+    fn new(thread: Option<JoinHandle<io::Result<()>>>, is_signal: bool) -> Self {
+        Self { thread, error: None, is_signal, was_down: false, last_mentioned: Instant::now() }
+    }
+
     /// Why the restart has failed, if it has. `down_reason` is the platform's current answer.
     fn failure(&mut self, down_reason: Option<String>) -> Option<String> {
         if self.thread.is_some() || self.is_signal {
-            return None;
+            return self.error.clone();
         }
         // A survey lists the exits before it asks the platform, so only the next survey is sure to
         // contain the successor's exit. That exit is the cause that the operator should be given.
@@ -184,10 +189,6 @@ impl Order {
         }
         self.error.clone().or(down_reason)
     }
-}
-
-fn open_processes(replica: &Replica) -> Vec<ProcessHandle> {
-    replica.processes.iter().copied().filter_map(ProcessHandle::open).collect()
 }
 
 impl Action {
@@ -233,7 +234,7 @@ impl Action {
                 Some(Self::Container(container))
             }
             _ => Some(Self::Signal {
-                processes: open_processes(replica?),
+                processes: replica?.open_processes(),
                 kill_on_timeout: !only_term,
             }),
         }
@@ -274,13 +275,7 @@ mod tests {
     use super::*;
 
     fn finished_order(error: Option<&str>) -> Order {
-        Order {
-            thread: None,
-            error: error.map(str::to_owned),
-            is_signal: false,
-            was_down: false,
-            last_mentioned: Instant::now(),
-        }
+        Order { error: error.map(str::to_owned), ..Order::new(None, false) }
     }
 
     #[test]

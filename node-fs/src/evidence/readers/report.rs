@@ -19,6 +19,7 @@ use super::open_files::{self, FileReferences};
 use crate::evidence::members::{MemberSearch, TaskMembers};
 use crate::kernel::clock::now;
 use crate::kernel::mountinfo;
+use crate::kernel::process_handle::started_at;
 use crate::memory::registry::{LiveTasks, Task};
 use crate::serve::view_updater::{UpdaterHandle, task_outcome};
 
@@ -100,7 +101,7 @@ impl ReaderTracker {
         }
         answer.lost = self.lost_records(&tasks);
         // Last, so that a crash watch that has finished meanwhile has its result included.
-        answer.ends = self.crash_watcher.recent_exits(secret);
+        answer.ends = self.exits.sudden_exits(secret);
         answer
     }
 
@@ -110,19 +111,21 @@ impl ReaderTracker {
         secret: SecretId,
         assignment: &keyhole_domain::Assignment,
     ) -> v1::Trial {
-        // In this order, because a crash watch starts before its signal is recorded.
+        // In this order, because a crash watch starts before its signal is recorded. A task that
+        // waits for the leader shows in its rollout.
         if let Some(assigned) = assignment.find(task)
             && assigned.on_rotate.is_some()
+            && !assigned.is_held
             && self.reload_history.pending(assigned).iter().any(|value| value.secret == secret)
         {
             return v1::Trial::OfOldProcess;
         }
-        self.crash_watcher.state(task)
+        self.exits.crash_watch(task)
     }
 
     fn lost_records(&self, tasks: &LiveTasks) -> Option<v1::LostRecords> {
         let service_reads = self.service_reads.lost_at();
-        let ends = self.crash_watcher.lost_at().max(self.crash_watcher.exits.lost_at());
+        let ends = self.exits.lost_at();
         let lost_at = service_reads.max(ends)?;
         let has_read_since = |task: &Arc<Task>| {
             self.readers.lock().table().last_reads(task.id).any(|(_, last)| last.at > lost_at)
@@ -418,6 +421,10 @@ impl<'a> ReportBuilder<'a> {
                 kind: hold_kind_to_proto(kind).into(),
                 more: 0,
                 doubt: doubt.into(),
+                age: self.request.with_readers.then(|| {
+                    let started_at = started_at(process);
+                    now().0.saturating_sub(read_at.map_or(started_at, |at| at.min(started_at)).0)
+                }),
             });
         }
         groups.into_values().flatten().collect()

@@ -2,7 +2,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use keyhole_domain::{HoldKind, ReadPattern, SecretId};
+use keyhole_domain::{HoldKind, ReadPattern, SecretId, Timestamp};
 use keyhole_view::cgroup::CgroupPath;
 use keyhole_view::readers::HeldValue;
 
@@ -23,9 +23,18 @@ pub struct VersionUse {
     /// The containers that have read a shown version. Empty if they are unknown, and `None` if
     /// nobody has.
     readers: Option<BTreeSet<String>>,
+    /// When each secret was read first and last.
+    read_times: Vec<[Timestamp; 2]>,
 }
 
 impl VersionUse {
+    /// When a run had first read all of the secrets that it uses. If the task is older than the run, this
+    /// may be too late, but never too early.
+    pub fn first_read_since(&self, started_at: Timestamp) -> Option<Timestamp> {
+        let times = self.read_times.iter();
+        times.filter_map(|times| times.iter().copied().find(|at| *at >= started_at)).max()
+    }
+
     /// Whether the task, or one of its containers, may have another version than the files.
     pub fn is_outdated(&self, container: Option<&CgroupPath>, cgroups: &CgroupRoot) -> bool {
         self.has_old_read
@@ -38,8 +47,11 @@ impl VersionUse {
             })
     }
 
-    /// Whether the task, or one of its containers, has read a shown version.
+    /// Whether the task, or one of its containers, has read a shown version, and none is left to reread.
     pub fn has_read(&self, container: Option<&CgroupPath>) -> bool {
+        if self.has_old_read {
+            return false;
+        }
         match (&self.readers, container) {
             (Some(readers), Some(container)) if !readers.is_empty() => {
                 readers.iter().any(|reader| reader.starts_with(container.as_str()))
@@ -80,13 +92,17 @@ impl ReaderTracker {
         for (&secret, pattern) in secrets {
             let readers = self.readers.lock();
             let mut holders = readers.table().holders(task.id, secret, &census);
-            let last = readers.table().last_read(task.id, secret).map(|last| last.value);
+            let last = readers.table().last_read(task.id, secret).map(|last| (last.value, last.at));
             drop(readers);
+            if let Some((_, at)) = last {
+                let first = self.opens.lock().first_open(task.id, secret);
+                usage.read_times.push([first.unwrap_or(at), at]);
+            }
             holders.extend(open_holders.remove(&secret).unwrap_or_default());
             holders.retain(|holder| pattern.counts(holder.kind) && !is_shown(secret, holder.value));
             usage.holders.extend(holders.iter().map(|holder| holder.process.pid));
             match last {
-                Some(value) if is_shown(secret, value) => {
+                Some((value, _)) if is_shown(secret, value) => {
                     let opens = self.opens.lock();
                     usage.readers.get_or_insert_default().extend(
                         opens.all_containers(task.id, secret).into_iter().flatten().cloned(),

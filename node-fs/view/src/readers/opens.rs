@@ -22,6 +22,8 @@ pub struct RecentOpens(BTreeMap<(TaskId, SecretId), Opens>);
 #[derive(Debug)]
 struct Opens {
     value: HeldValue,
+    /// The first open of any version.
+    first_at: Timestamp,
     bursts: u32,
     burst_start: Timestamp,
     containers: BTreeSet<String>,
@@ -32,13 +34,14 @@ impl RecentOpens {
     pub fn record(&mut self, read: &Read, container: Option<&str>) {
         let first = || Opens {
             value: read.value,
+            first_at: read.at,
             bursts: 1,
             burst_start: read.at,
             containers: BTreeSet::new(),
         };
         let opens = self.0.entry((read.task, read.secret)).or_insert_with(first);
         if opens.value != read.value {
-            *opens = first();
+            *opens = Opens { first_at: opens.first_at, ..first() };
         }
         if read.at.0.saturating_sub(opens.burst_start.0) >= BURST_NANOS {
             opens.bursts = opens.bursts.saturating_add(1);
@@ -50,6 +53,10 @@ impl RecentOpens {
         {
             opens.containers.insert(container.to_owned());
         }
+    }
+
+    pub fn first_open(&self, task: TaskId, secret: SecretId) -> Option<Timestamp> {
+        self.0.get(&(task, secret)).map(|opens| opens.first_at)
     }
 
     /// Whether the task keeps reopening the same version.

@@ -92,6 +92,7 @@ impl<'a> Footprint<'a> {
             | Command::NoteNodeCertificate { .. }
             | Command::UpdateRollouts { .. }
             | Command::ForgetCache { .. }
+            | Command::WakeRollouts { .. }
             | Command::ConfirmRevocations { .. }
             | Command::CreateOperator(_)
             | Command::RenewOperator { .. }

@@ -82,6 +82,7 @@ pub(super) fn action(command: &Command) -> Option<&'static str> {
         | Command::NoteCertificate { .. }
         | Command::UpdateRollouts { .. }
         | Command::ForgetCache { .. }
+        | Command::WakeRollouts { .. }
         | Command::ConfirmRevocations { .. } => return None,
     })
 }
@@ -229,6 +230,7 @@ pub(super) fn objects(state: &State, command: &Command) -> Vec<Object> {
         | Command::NoteAuditHead { .. }
         | Command::UpdateRollouts { .. }
         | Command::ForgetCache { .. }
+        | Command::WakeRollouts { .. }
         | Command::ConfirmRevocations { .. }
         | Command::NoteCertificate { .. } => Vec::new(),
     }

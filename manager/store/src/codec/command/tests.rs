@@ -368,6 +368,7 @@ fn history() -> Vec<Command> {
     commands.push(Command::RaiseLevel { level: 4, members: [3].into() });
     commands.extend(node_cache());
     commands.extend(checked_values(commands.len() as u64));
+    commands.extend(rollout::first_run());
     commands
 }
 

@@ -28,13 +28,7 @@ pub(super) fn commands(index: u64) -> Vec<Command> {
             is_forced: true,
         }]
     };
-    let replica = ReplicaRef {
-        node: NodeId::from_entropy([35; 16]),
-        task,
-        name: "web.service".into(),
-        run: "7.8".into(),
-        platform: Platform::Unit,
-    };
+    let replica = replica();
     let finding = Finding {
         replica: replica.clone(),
         kind: FindingKind::Crashed,
@@ -53,12 +47,14 @@ pub(super) fn commands(index: u64) -> Vec<Command> {
             since: 2,
             change: 3,
             refusal: Some("no".into()),
+            first_read_millis: None,
         }],
         pause: Some(finding.clone()),
         failure: Some(ServiceFailure { change, finding, lost: vec![replica], since: 4 }),
         active_at: Timestamp(5),
         judged_until: Timestamp(6),
         skipped: 7,
+        ..Default::default()
     });
     let [site, login, copy] = [42, 44, 45].map(|id| SecretId::from_entropy([id; 16]));
     let service = ServiceId::from_entropy([36; 16]);
@@ -148,6 +144,42 @@ pub(super) fn commands(index: u64) -> Vec<Command> {
             pods: Some("ci/deploy".parse().unwrap()),
         })),
     ]
+}
+
+/// The fields of level 4.
+pub(super) fn first_run() -> Vec<Command> {
+    let service = ServiceId::from_entropy([36; 16]);
+    let restart = Restart {
+        replica: replica(),
+        since: 2,
+        change: 3,
+        refusal: None,
+        first_read_millis: Some(4),
+    };
+    let progress = Some(RolloutProgress {
+        restarts: vec![restart],
+        has_run: true,
+        is_dormant: true,
+        ..Default::default()
+    });
+    vec![
+        Command::UpdateRollouts { updates: vec![RolloutUpdate { service, expected: 1, progress }] },
+        Command::WakeRollouts {
+            node: replica().node,
+            services: vec![service],
+            read_at: Timestamp(5),
+        },
+    ]
+}
+
+fn replica() -> ReplicaRef {
+    ReplicaRef {
+        node: NodeId::from_entropy([35; 16]),
+        task: TaskId::from_entropy([38; 16]),
+        name: "web.service".into(),
+        run: "7.8".into(),
+        platform: Platform::Unit,
+    }
 }
 
 fn new_item(name: &str, id: u8) -> ItemSync {

@@ -3,11 +3,14 @@
 //! Invariant: a signal reaches only a process that was in the task when the signal was sent. A
 //! pidfd stands for one process forever, even if another process reuses its pid.
 
+use std::time::Duration;
+
 use keyhole_domain::SignalName;
 use keyhole_view::cgroup::{Runtime, identify};
 use rustix::process::{Signal, pidfd_send_signal};
 
-use crate::evidence::main_processes::{container_main_processes, main_process};
+use super::NotifyError;
+use crate::evidence::main_processes::{container_main_processes, is_namespace_init, main_process};
 use crate::evidence::members::{MemberSearch, TaskMembers, pod_of, volumes_of};
 use crate::kernel::cgroups::CgroupRoot;
 use crate::kernel::process_handle::ProcessHandle;
@@ -20,25 +23,23 @@ use crate::memory::registry::{Task, TaskKind};
 const RUNTIME: &str = "runc:[";
 /// Signals that no program can handle.
 const UNCATCHABLE: [Signal; 2] = [Signal::KILL, Signal::STOP];
-
-/// Why a program was not notified.
-#[derive(Debug, thiserror::Error)]
-pub(super) enum ReloadError {
-    #[error("the task has no process")]
-    NoProcess,
-    #[error("cannot signal process {pid}: {source}")]
-    Signal { pid: u32, source: std::io::Error },
-    #[error(
-        "the task is not in a systemd unit, so there is nothing to reload: use --on-rotate \
-         signal:NAME"
-    )]
-    NoUnit,
-    #[error("systemctl reload {unit}: {reason}")]
-    Systemctl { unit: String, reason: String },
-}
+/// Without a handler, these signals do not end a process; see signal(7).
+const HARMLESS: [Signal; 8] = [
+    Signal::CHILD,
+    Signal::CONT,
+    Signal::STOP,
+    Signal::TSTP,
+    Signal::TTIN,
+    Signal::TTOU,
+    Signal::URG,
+    Signal::WINCH,
+];
+/// How long a new process may take to install its signal handler. Until then, most signals would
+/// kill it.
+pub const START_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// The main processes of a task: usually one, but a volume may be in several containers.
-pub(super) fn main_processes(root: &CgroupRoot, task: &Task) -> Vec<ProcessHandle> {
+pub fn main_processes(root: &CgroupRoot, task: &Task) -> Vec<ProcessHandle> {
     let members = MemberSearch::default().members(task);
     let main = match task.kind {
         TaskKind::Volume(_) | TaskKind::Pod(..) => container_main_processes(&members),
@@ -49,7 +50,6 @@ pub(super) fn main_processes(root: &CgroupRoot, task: &Task) -> Vec<ProcessHandl
     };
     main.iter()
         .filter_map(|pid| ProcessHandle::open(members.processes.get(pid)?.id(*pid)))
-        .filter(|process| is_in_task(root, task, process.id.pid))
         .collect()
 }
 
@@ -65,34 +65,37 @@ fn is_in_task(root: &CgroupRoot, task: &Task, pid: u32) -> bool {
 
 /// Sends a signal to each program. Returns the programs' names for the log.
 pub(super) fn signal(
+    root: &CgroupRoot,
+    task: &Task,
     programs: &[ProcessHandle],
     signal: SignalName,
-) -> Result<String, ReloadError> {
+) -> Result<String, NotifyError> {
     let number = to_kernel(signal);
     let mut signalled = Vec::new();
     // The signal would kill the runtime. The application reads the new version when it starts.
-    for ProcessHandle { pidfd, id, program } in
-        programs.iter().filter(|process| !is_runtime(process))
+    for ProcessHandle { pidfd, id, program } in programs
+        .iter()
+        .filter(|process| !is_runtime(process) && is_in_task(root, task, process.id.pid))
     {
         match number.map(|signal| pidfd_send_signal(pidfd, signal)) {
             Some(Ok(())) => signalled.push(format!("{program} ({})", id.pid)),
             // It has already exited.
             Some(Err(rustix::io::Errno::SRCH)) | None => {}
             Some(Err(error)) => {
-                return Err(ReloadError::Signal { pid: id.pid, source: error.into() });
+                return Err(NotifyError::Signal { pid: id.pid, source: error.into() });
             }
         }
     }
-    if signalled.is_empty() { Err(ReloadError::NoProcess) } else { Ok(signalled.join(", ")) }
+    Ok(signalled.join(", "))
 }
 
 /// Asks systemd to reload the unit of a task. Returns the unit's name. Does not wait for the unit,
 /// which may read its secrets while it reloads.
-pub(super) fn reload_unit(root: &CgroupRoot, task: &Task) -> Result<String, ReloadError> {
-    let unit = unit_of(root, task).ok_or(ReloadError::NoUnit)?;
+pub(super) fn reload_unit(root: &CgroupRoot, task: &Task) -> Result<String, NotifyError> {
+    let unit = unit_of(root, task).ok_or(NotifyError::NoUnit)?;
     match systemctl(&["reload", "--no-block", "--", &unit]) {
         Ok(_) => Ok(unit),
-        Err(error) => Err(ReloadError::Systemctl { unit, reason: error.to_string() }),
+        Err(source) => Err(NotifyError::Systemctl { unit, source }),
     }
 }
 
@@ -100,7 +103,7 @@ fn to_kernel(signal: SignalName) -> Option<Signal> {
     Signal::from_named_raw(signal.number())
 }
 
-fn unit_of(root: &CgroupRoot, task: &Task) -> Option<String> {
+pub(super) fn unit_of(root: &CgroupRoot, task: &Task) -> Option<String> {
     let path = root.cgroup_of(&task.cgroup()?.path).ok()?;
     match identify(&path) {
         Ok(Some(Runtime::Unit { name })) => Some(name),
@@ -132,21 +135,41 @@ fn is_runtime(process: &ProcessHandle) -> bool {
 /// is still the container runtime.
 pub(super) fn is_starting(process: &ProcessHandle, signal: SignalName) -> bool {
     let is_young =
-        tick().saturating_sub(process.id.start) < super::START_TIMEOUT.as_secs() * TICKS_PER_SECOND;
+        tick().saturating_sub(process.id.start) < START_TIMEOUT.as_secs() * TICKS_PER_SECOND;
     let can_handle = to_kernel(signal).is_some_and(|signal| !UNCATCHABLE.contains(&signal));
     let handles =
         || read_text(process.id.pid, "status").is_ok_and(|status| handles(&status, signal));
-    is_runtime(process) || (is_young && can_handle && !handles())
+    is_young && (is_runtime(process) || (can_handle && !handles()))
+}
+
+/// Whether the signal is certain to end the process.
+pub(super) fn would_be_killed(process: &ProcessHandle, signal: SignalName) -> bool {
+    let pid = process.id.pid;
+    let is_exposed = || {
+        read_text(pid, "status").is_ok_and(|status| {
+            !handles(&status, signal) && !is_in_mask(&status, "SigBlk:", signal)
+        })
+    };
+    // The kernel unblocks the signals for which a thread waits in sigwait(3), as tini does.
+    let waits_elsewhere = || {
+        let sigwait = format!("{} ", libc::SYS_rt_sigtimedwait);
+        read_text(pid, "syscall").is_ok_and(|call| !call.starts_with(&sigwait))
+    };
+    to_kernel(signal).is_some_and(|signal| !HARMLESS.contains(&signal))
+        && is_exposed()
+        && waits_elsewhere()
+        && !is_namespace_init(pid)
 }
 
 /// Whether `/proc/PID/status` says that the process handles or ignores the signal.
 fn handles(status: &str, signal: SignalName) -> bool {
-    let mask = |name: &str| {
-        let line = status.lines().find_map(|line| line.strip_prefix(name)).unwrap_or_default();
-        u64::from_str_radix(line.trim(), 16).unwrap_or_default()
-    };
-    (mask("SigCgt:") | mask("SigIgn:")) & 1_u64.wrapping_shl(signal.number().unsigned_abs() - 1)
-        != 0
+    is_in_mask(status, "SigCgt:", signal) || is_in_mask(status, "SigIgn:", signal)
+}
+
+fn is_in_mask(status: &str, name: &str, signal: SignalName) -> bool {
+    let line = status.lines().find_map(|line| line.strip_prefix(name));
+    line.and_then(|mask| u64::from_str_radix(mask.trim(), 16).ok())
+        .is_some_and(|mask| mask & 1_u64.wrapping_shl(signal.number().unsigned_abs() - 1) != 0)
 }
 
 #[cfg(test)]

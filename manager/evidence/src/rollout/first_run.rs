@@ -1,0 +1,72 @@
+//! The rules for services that do not run all the time, or that get a change long after it was made.
+//!
+//! Invariant: a change is watched once, from the first run with it. Later runs begin no new watch.
+
+use keyhole_domain::{ValueKey, min_level};
+use keyhole_state::{RolloutChange, RolloutProgress};
+
+use super::{Exit, ExitStatus, Inputs, RECOVERY_PERIOD, Replica};
+
+impl Replica {
+    pub(super) fn runs_with_change(&self) -> bool {
+        self.has_read && !self.is_outdated
+    }
+}
+
+impl<'a> Inputs<'a> {
+    pub(super) fn awaits_first_run(self, progress: &RolloutProgress) -> bool {
+        self.state.level() >= min_level::FIRST_RUNS && !progress.has_run
+    }
+
+    /// Lets the watch begin again with the service's first run.
+    pub(super) fn track_first_run(self, progress: &mut RolloutProgress) {
+        let change = &self.rollout.change;
+        // There is no hurry, and a series of rotations should not cause a second write for each.
+        if !self.awaits_first_run(progress) || self.observed.now.since(change.at) < RECOVERY_PERIOD
+        {
+            return;
+        }
+        let running = self.observed.replicas.iter().filter(|replica| replica.runs_with_change());
+        let exited = self.observed.exits.iter().filter(|exit| {
+            exit.receipt.revision >= change.revision
+                && exit.status != ExitStatus::Stopped
+                && exit.at > progress.judged_until
+        });
+        let receipts =
+            running.map(|replica| replica.receipt.at).chain(exited.map(|exit| exit.receipt.at));
+        if let Some(first) = receipts.min() {
+            progress.has_run = true;
+            progress.active_at = progress.active_at.max(first);
+        }
+    }
+
+    /// Whether nothing has worked with a change yet, although the last run before it did.
+    pub(super) fn is_untried(self, change: &RolloutChange) -> bool {
+        let (after, before): (Vec<&Exit>, Vec<&Exit>) =
+            self.observed.exits.iter().partition(|exit| exit.receipt.revision >= change.revision);
+        self.state.level() >= min_level::FIRST_RUNS
+            && !self.observed.replicas.iter().any(Replica::runs_with_change)
+            && after.iter().all(|exit| exit.status != ExitStatus::Code(0))
+            && before.iter().max_by_key(|exit| exit.at).is_none_or(|last| !last.status.is_error())
+    }
+
+    /// The last runs of the units that are still active with an old version, such as `wg-quick@`.
+    /// Keyhole does not restart them, because they may be migrations.
+    pub(super) fn outdated_one_shots(self) -> impl Iterator<Item = &'a Exit> {
+        let Self { state, service, rollout, .. } = self;
+        let is_wanted = service.spec.on_rotate().is_some()
+            && !rollout.change.is_canary
+            && rollout.progress.judged_until < rollout.change.at;
+        let is_old = move |value: &ValueKey| {
+            rollout.secrets.contains(&value.secret) && !state.is_granted_version(service, *value)
+        };
+        self.observed.exits.iter().filter(move |exit| {
+            is_wanted
+                && exit.receipt.revision < rollout.change.revision
+                && exit
+                    .active_with
+                    .as_ref()
+                    .is_some_and(|values| values.is_empty() || values.iter().any(is_old))
+        })
+    }
+}

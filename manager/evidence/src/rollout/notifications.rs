@@ -1,0 +1,128 @@
+//! The rules in which a signal or a reload differs from a restart: the replica keeps running, so one
+//! success is enough to notify all others together.
+//!
+//! Invariant: a notified replica stays in the batch only while others wait for its result.
+
+use std::cmp::Reverse;
+
+use keyhole_state::{Finding, FindingKind, Platform, Restart, RolloutProgress};
+
+use super::successors::{Occupant, is_same_run};
+use super::{ExitStatus, Health, Inputs, Replica, finding};
+
+impl<'a> Inputs<'a> {
+    /// Why a notified replica does not let the others follow yet.
+    pub(super) fn watch_notified(self, replica: &Replica) -> Option<Finding> {
+        let waited = replica.observed_at.since(replica.receipt.at);
+        // A signal needs no platform, so an unreachable engine must not keep a certificate from the others.
+        let unproven = if replica.stays_unknown() && !replica.is_checked {
+            (waited < self.monitor).then(|| finding(&replica.id, FindingKind::Monitored, None))
+        } else {
+            self.unproven(replica)
+        };
+        let may_read_yet = replica.is_outdated
+            && !replica.has_read
+            && waited < self.read_timeout(replica.first_read_after);
+        unproven
+            .or_else(|| may_read_yet.then(|| finding(&replica.id, FindingKind::Monitored, None)))
+    }
+
+    /// Whether a replica has taken the change without a restart, and has stayed healthy. A canary proves
+    /// nothing about the version that the others would get.
+    fn has_passed_first_replica(self) -> bool {
+        self.observed.replicas.iter().any(|replica| {
+            replica.started_at <= self.rollout.change.at
+                && !replica.awaits_notification
+                && !self.is_canary(&replica.id)
+                && self.has_change(replica)
+                && self.watch_notified(replica).is_none()
+        })
+    }
+
+    /// Whether an entry can leave the batch. `kept` are the entries before it that stay.
+    pub(super) fn is_notification_over(
+        self,
+        entry: &Restart,
+        occupant: Occupant<'_>,
+        kept: &[Restart],
+    ) -> bool {
+        let slot = &entry.replica;
+        if let Some(replica) = occupant.replica().filter(|replica| self.needs_update(replica)) {
+            // A new change goes to one replica first, even if the previous one had reached many.
+            let is_surplus = entry.change != self.rollout.change.revision.index
+                && !kept.is_empty()
+                && self.health(replica) != Health::Unhealthy;
+            return is_surplus || !self.can_update(replica);
+        }
+        // Otherwise, the entry is to start a replica that an earlier change has left down.
+        let was_notified = self.observed.exits.iter().any(|exit| {
+            is_same_run(slot, &exit.id) && exit.receipt.revision >= self.rollout.change.revision
+        });
+        match occupant {
+            Occupant::Original(_) => !self.is_notifying,
+            _ if was_notified && !self.is_notifying => true,
+            Occupant::Successor(_) => false,
+            // Stopping the replica that has failed must not pass the value on.
+            Occupant::Nobody
+                if self.is_notifying && slot.has_stable_name() && self.has_failed(slot) =>
+            {
+                self.last_exit(slot).is_some_and(|exit| exit.is_removed)
+            }
+            Occupant::Nobody if self.observed.has_answered(slot.node) => {
+                !self.is_restartable(slot)
+                    || self
+                        .last_exit(slot)
+                        .is_none_or(|exit| exit.status == ExitStatus::Stopped || exit.is_removed)
+            }
+            Occupant::Nobody => self.has_passed_first_replica(),
+        }
+    }
+
+    /// Chooses the next replicas among those that wait.
+    pub(super) fn next_notifications(
+        self,
+        mut pending: Vec<&'a Replica>,
+        progress: &RolloutProgress,
+    ) -> Vec<&'a Replica> {
+        if self.rollout.change.is_urgent {
+            return pending;
+        }
+        if pending.iter().any(|replica| self.is_canary(&replica.id)) {
+            pending.retain(|replica| self.is_canary(&replica.id));
+            return pending;
+        }
+        if !progress.restarts.is_empty() {
+            return Vec::new();
+        }
+        if pending.iter().all(|replica| self.is_down(replica)) {
+            return pending;
+        }
+
+        // A replica that has failed already has the least to lose. Otherwise, a healthy server that
+        // uses the secret gives the best evidence.
+        pending.sort_by_key(|replica| {
+            Reverse((
+                self.has_failed(&replica.id),
+                replica.id.platform != Platform::Job,
+                self.health(replica) == Health::Healthy,
+                replica.is_outdated,
+                replica.receipt.at,
+            ))
+        });
+        let update = self.service.spec.update;
+        pending.truncate(if self.has_passed_first_replica() {
+            update.notification_batch_size()
+        } else {
+            1
+        });
+        pending
+    }
+
+    /// A server that keeps an old version, because its node cannot notify it.
+    pub(super) fn refused_notification(self) -> Option<Finding> {
+        let replica = self
+            .outdated()
+            .find(|replica| replica.refusal.is_some() && replica.id.platform != Platform::Job)?;
+        Some(finding(&replica.id, FindingKind::Refused, replica.refusal.clone()))
+    }
+}

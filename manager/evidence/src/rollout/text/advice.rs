@@ -1,0 +1,145 @@
+//! What an operator can do about an assessment.
+//!
+//! Invariant: a rollback is advised only with evidence against the change, and never to a revoked version.
+
+use keyhole_domain::{OnRotate, rollback_command};
+use keyhole_state::{Finding, FindingKind, Platform, ReplicaRef, RolloutChange};
+
+use super::Report;
+use crate::rollout::{Inputs, Phase};
+
+impl Report<'_> {
+    /// What to do if the latest change does not work, with one command in each line.
+    pub fn advice(&self) -> Vec<String> {
+        let change = &self.inputs.rollout.change;
+        let finding = match &self.assessment.phase {
+            Phase::Failed(finding) | Phase::Waiting(finding) => finding,
+            _ => return Vec::new(),
+        };
+        let (purpose, command) = self.remedy(change, finding);
+        let mut lines = vec![format!("{purpose}: {command}")];
+        if let (Some(_), Some(retry_command)) =
+            (&self.assessment.progress.pause, self.retry_command())
+        {
+            lines.push(format!("to retry: {retry_command}"));
+        }
+        if finding.kind == FindingKind::Missing && self.assessment.progress.needs_attention() {
+            lines.push(format!(
+                "if that task is not meant to run again: {}",
+                self.dismiss_command()
+            ));
+        }
+        lines
+    }
+
+    /// What a success does not prove. These are no warnings.
+    pub fn remarks(&self) -> Vec<String> {
+        let mut remarks = Vec::new();
+        if self.assessment.phase != Phase::Healthy {
+            return remarks;
+        }
+        if let Some(check) = self.unchecked().and_then(|replica| self.missing_check(&replica.id)) {
+            remarks.push(format!("to check that it also works, {check}"));
+        }
+        let unread =
+            self.inputs.proven().filter(|replica| self.inputs.is_unread_successor(replica));
+        if let Some(list) = self.list(unread.map(|replica| &replica.id)) {
+            remarks.push(format!("the new version has not been read yet by {list}"));
+        }
+        remarks
+    }
+
+    /// How to add a health check. `None` where no platform could run one.
+    fn missing_check(&self, replica: &ReplicaRef) -> Option<&'static str> {
+        let spec = &self.inputs.service.spec;
+        Some(match replica.platform {
+            Platform::Job | Platform::Process => return None,
+            Platform::Unit if spec.restarts() => {
+                "add a probe to the unit: ExecStartPost=curl -fsS -m 10 --retry 3 --retry-connrefused URL"
+            }
+            Platform::Unit if spec.on_rotate() == Some(OnRotate::Reload) => {
+                "end the unit's ExecStartPost= and ExecReload= with the same probe: curl -fsS -m 10 --retry 3 --retry-connrefused URL"
+            }
+            Platform::Unit => {
+                "use --on-rotate reload or restart, with a probe in the unit's ExecStartPost= and ExecReload="
+            }
+            _ if spec.pods.is_empty() => {
+                "give the container a health check: --health-cmd 'curl -f URL', or healthcheck: in Compose"
+            }
+            _ => "give the pod a probe: readinessProbe: {httpGet: {path: /, port: PORT}}",
+        })
+    }
+
+    /// Returns the purpose of a suggested command, and the command.
+    pub(super) fn remedy(
+        &self,
+        change: &RolloutChange,
+        finding: &Finding,
+    ) -> (&'static str, String) {
+        let inputs = self.inputs;
+        let is_refused = finding.kind == FindingKind::Refused && !inputs.service.spec.restarts();
+        if is_refused || finding.kind == FindingKind::UnhandledSignal {
+            let (purpose, action) = if inputs.is_restartable(&finding.replica) {
+                ("to restart the tasks instead", "restart")
+            } else if is_refused {
+                ("choose a signal that the program handles, or stop notifying it", "none")
+            } else {
+                (
+                    "start the program again, then add a signal handler or stop sending the signal",
+                    "none",
+                )
+            };
+            return (
+                purpose,
+                format!("keyhole service update --on-rotate {action} {}", inputs.service.name),
+            );
+        }
+        // A replica that has not got the change is no evidence against the change.
+        if finding.kind == FindingKind::Unhealthy
+            && inputs.observed.replicas.iter().any(|replica| {
+                replica.id == finding.replica
+                    && replica.started_at < change.at
+                    && replica.receipt.revision < change.revision
+            })
+        {
+            return ("fix that cause; to list the tasks", self.ps_command());
+        }
+        if inputs.proven().any(|other| {
+            other.runs_with_change()
+                && other.id.platform == finding.replica.platform
+                && !other.id.is_same_slot(&finding.replica)
+        }) {
+            return (
+                "other tasks run with the new version, so check this one's log, and list the tasks",
+                self.ps_command(),
+            );
+        }
+        let rollback_targets = self.secrets(change).filter_map(|(secret, previous)| {
+            Some((&secret.name, self.inputs.state.check_rollback(secret.id, Some(previous?)).ok()?))
+        });
+        match &Vec::from_iter(rollback_targets)[..] {
+            [] => ("check the program's log, and list the tasks", self.ps_command()),
+            targets => ("to roll back", rollback_command(targets)),
+        }
+    }
+
+    fn retry_command(&self) -> Option<String> {
+        let Inputs { state, rollout, .. } = self.inputs;
+        let inputs = rollout.secrets.iter().flat_map(|id| state.secret_and_inputs(*id));
+        let usable = inputs.filter(|secret| {
+            state.template(secret.id).is_none() && self.viewer.secret(secret.id).is_some()
+        });
+        let secret = usable.max_by_key(|secret| {
+            rollout.change.secrets.iter().any(|changed| changed.id == secret.id)
+        })?;
+        Some(rollback_command(&[(&secret.name, secret.current)]))
+    }
+
+    pub(super) fn dismiss_command(&self) -> String {
+        format!("keyhole service update --force {}", self.inputs.service.name)
+    }
+
+    pub(super) fn ps_command(&self) -> String {
+        format!("keyhole service ps {}", self.inputs.service.name)
+    }
+}

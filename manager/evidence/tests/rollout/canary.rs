@@ -1,0 +1,89 @@
+//! The verdict on a canary with a soak time of 30 seconds.
+
+use std::time::Duration;
+
+use keyhole_domain::{HoldKind, Timestamp, Version};
+use keyhole_evidence::rollout::CanaryJudge;
+use keyhole_evidence::{NodeReport, Process, Reader, SecretReport, TaskReads};
+use keyhole_state::{Platform, Scope};
+
+use crate::world::{Value, World, secret};
+
+fn process(version: Version) -> Process {
+    Process {
+        pid: Some(7),
+        program: "app".to_owned(),
+        version: Ok(version),
+        kind: HoldKind::Read,
+        read_at: Timestamp(0),
+        more: 0,
+    }
+}
+
+/// The verdict after these seconds. Unless `change` says otherwise, one process has had the version all
+/// that time.
+fn verdict(value: Value, seconds: u64, change: fn(&mut TaskReads)) -> String {
+    let mut world = World::new(Platform::Unit, "signal:HUP");
+    world.begin_canary(value);
+    world.wait(seconds);
+    let waited = Duration::from_secs(seconds);
+    let canary = &world.apps[0];
+    let mut reads = TaskReads {
+        files: vec![Some(canary.version)],
+        is_checked: true,
+        readers: vec![Reader { process: process(canary.version), age: Some(waited) }],
+        ..Default::default()
+    };
+    change(&mut reads);
+    let answer = SecretReport { tasks: [(canary.id.task, reads)].into(), ..Default::default() };
+    let node = NodeReport { answers: [(secret(), answer)].into(), ..Default::default() };
+    let secrets = [(&world.state.secrets()[&secret()], [(canary.id.node, node)].into())];
+    let scope = Scope::ALL;
+    let viewer = world.state.scoped_to(&scope);
+    let verdict = world.report(|report| {
+        let rollouts = &[report];
+        let soak_time = Duration::from_secs(30);
+        CanaryJudge { viewer, rollouts, soak_time, waited, has_check: false }.verdict(&secrets)
+    });
+    format!("{:?}", verdict.unwrap())
+}
+
+#[test]
+fn a_canary_passes_after_the_soak_and_fails_without_evidence() {
+    type Change = fn(&mut TaskReads);
+    let cases: [(Value, u64, Change, &str, &str); 8] = [
+        (
+            Value::Good,
+            30,
+            |_| {},
+            "Passed",
+            "pw: app, pid 7, has read it, and still runs after 30s",
+        ),
+        (Value::ExitsAfter(20), 20, |_| {}, "Failed", "has exited"),
+        (Value::WorkersFail, 3, |_| {}, "Failed", "keeps exiting"),
+        (Value::NeverHealthy, 90, |_| {}, "Failed", "is not healthy"),
+        (Value::Good, 30, |reads| reads.readers.clear(), "Failed", "in 30s, no program"),
+        (Value::Good, 70, |reads| reads.is_checked = false, "Failed", "cannot assess"),
+        (
+            Value::Good,
+            40,
+            |reads| reads.processes.push(process(Version::FIRST)),
+            "Failed",
+            "rejected",
+        ),
+        // A supervisor keeps replacing the reader.
+        (
+            Value::Good,
+            70,
+            |reads| reads.readers[0].age = Some(Duration::from_secs(15)),
+            "Failed",
+            "for 30s",
+        ),
+    ];
+    for (value, seconds, change, outcome, text) in cases {
+        let before = verdict(value, seconds - 1, change);
+        assert!(before.starts_with("Pending"), "{text}: {before}");
+        let after = verdict(value, seconds, change);
+        assert!(after.starts_with(outcome) && after.contains(text), "{text}: {after}");
+    }
+}

@@ -1,0 +1,74 @@
+//! Services that first run with a change long after it.
+
+use keyhole_domain::{ValueKey, Version};
+use keyhole_evidence::rollout::{ExitStatus, Phase};
+use keyhole_state::Platform;
+use keyhole_state::problems::ProblemKind;
+
+use crate::world::{Value, World, secret};
+
+fn stopped_service(platform: Platform, on_rotate: &str) -> World {
+    let mut world = World::new(platform, on_rotate);
+    (0..3).for_each(|number| world.stop(number, ExitStatus::Code(0)));
+    world
+}
+
+#[test]
+fn the_watch_sleeps_until_the_first_run_and_ends_after_it() {
+    let mut world = World::new(Platform::Unit, "none");
+    world.rotate(Value::Good);
+    world.wait(5_000);
+    assert!(world.rollout().unwrap().progress.is_dormant);
+    world.start_late(0);
+    world.wait(590);
+    assert!(!world.rollout().unwrap().progress.is_dormant);
+    world.wait(20);
+    world.start_late(1);
+    assert_eq!(world.rollout(), None);
+}
+
+#[test]
+fn a_late_crash_is_reported_from_level_4_on() {
+    for level in [3, 4] {
+        let mut world = World::at_level(level, Platform::Unit, "none");
+        world.rotate(Value::ExitsAfter(100));
+        world.wait(5_000);
+        world.start_late(0);
+        world.wait(5_000);
+        assert_eq!(world.problem(ProblemKind::TasksFailing).is_some(), level == 4);
+        assert_eq!(matches!(world.phase(), Some(Phase::Failed(_))), level == 4);
+    }
+}
+
+#[test]
+fn only_the_first_run_of_a_job_causes_a_warning() {
+    let mut world = stopped_service(Platform::Job, "none");
+    world.rotate(Value::Good);
+    for (code, expected) in [(1, &[ProblemKind::JobFailed][..]), (0, &[]), (1, &[])] {
+        world.wait(5_000);
+        world.start_late(0);
+        world.wait(100);
+        world.stop(0, ExitStatus::Code(code));
+        world.wait(1);
+        assert_eq!(Vec::from_iter(world.problems().iter().map(|problem| problem.kind)), expected);
+    }
+}
+
+#[test]
+fn an_active_one_shot_unit_is_reported_while_it_has_another_version() {
+    for (on_rotate, is_reported) in [("restart", true), ("none", false)] {
+        let mut world = stopped_service(Platform::Job, on_rotate);
+        world.exits[0].id.name = r"wg\x2d0.service".to_owned();
+        world.exits[0].active_with =
+            Some(vec![ValueKey { secret: secret(), version: Version::FIRST }]);
+        world.rotate(Value::Good);
+        world.wait(5_000);
+        let command = world.problem(ProblemKind::Restart).map(|problem| problem.command);
+        assert_eq!(
+            command.as_deref(),
+            is_reported.then_some(r"systemctl restart 'wg\x2d0.service'")
+        );
+        world.roll_back(Version::FIRST);
+        assert_eq!((world.problems(), world.orders.len()), (vec![], 0));
+    }
+}

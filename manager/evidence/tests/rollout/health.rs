@@ -1,0 +1,75 @@
+//! What counts as evidence for a change, and against it.
+
+use keyhole_domain::Version;
+use keyhole_evidence::rollout::{ExitStatus, Phase};
+use keyhole_state::Platform;
+use keyhole_state::problems::ProblemKind;
+
+use crate::world::{Value, World};
+
+#[test]
+fn failing_workers_pause_a_rollout_unless_they_failed_before() {
+    for (is_routine, restarts) in [(false, 1), (true, 3)] {
+        let mut world = World::new(Platform::Unit, "restart");
+        world.failing_since = is_routine.then_some(world.now);
+        world.rotate(Value::WorkersFail);
+        world.wait(60);
+        assert_eq!((world.orders.len(), world.problems().is_empty()), (restarts, is_routine));
+    }
+}
+
+#[test]
+fn a_rollback_is_no_success_while_no_replica_is_healthy() {
+    let mut world = World::new(Platform::Unit, "none");
+    world.rotate(Value::NeverHealthy);
+    (0..3).for_each(|number| world.restart(number));
+    world.wait(400);
+    world.update(|_| {});
+    world.roll_back(Version::FIRST);
+    world.wait(10);
+    assert!(matches!(world.phase(), Some(Phase::Waiting(_))));
+    assert!(world.problem(ProblemKind::Rollout).unwrap().text.contains("is not healthy"));
+}
+
+#[test]
+fn a_failure_lists_every_replica_that_is_down_until_the_workload_is_removed() {
+    let mut world = World::new(Platform::Unit, "restart");
+    world.rotate(Value::ExitsAfter(60));
+    world.wait(200);
+    let text = world.problem(ProblemKind::TasksFailing).unwrap().text;
+    assert!(["host1", "host2", "host3"].iter().all(|host| text.contains(host)), "{text}");
+    world.exits.iter_mut().for_each(|exit| exit.is_removed = true);
+    world.wait(2);
+    assert_eq!(world.problems(), []);
+}
+
+#[test]
+fn no_rollback_is_advised_while_other_replicas_run_with_the_value() {
+    let mut world = World::new(Platform::Unit, "restart");
+    world.rotate(Value::Good);
+    world.wait(60);
+    let advice = |world: &World| world.problem(ProblemKind::TasksFailing).unwrap().command;
+    world.stop(0, ExitStatus::Code(3));
+    assert_eq!(advice(&world), "keyhole service ps web");
+    (1..3).for_each(|number| world.stop(number, ExitStatus::Code(3)));
+    assert_eq!(advice(&world), "keyhole secret rollback --to 1 pw");
+}
+
+#[test]
+fn a_read_is_awaited_twice_as_long_as_the_predecessor_took() {
+    for (first_read_after, seconds) in [(0, 7), (20, 40), (86_400, 300)] {
+        let mut world = World::new(Platform::Unit, "restart");
+        world.first_read_after = first_read_after;
+        world.reads_after = u64::MAX;
+        world.rotate(Value::Good);
+        world.wait(seconds + 1);
+        assert_eq!(world.orders.len(), 1, "{seconds}");
+        world.wait(3);
+        assert_eq!(world.orders.len(), 2, "{seconds}");
+        world.wait(2 * seconds + 5);
+        let (summary, remarks) =
+            world.report(|report| (report.summary(), report.remarks())).unwrap();
+        assert_eq!(summary.unwrap(), "3 tasks have each kept running for 5s");
+        assert!(remarks[0].contains("ExecStartPost=") && remarks[1].contains("not been read"));
+    }
+}
