@@ -15,6 +15,8 @@ use super::ProcessId;
 const MAX_ENTRIES: usize = 1024;
 /// A command that has not failed for this long no longer fails routinely.
 const ROUTINE_PERIOD: Duration = Duration::from_secs(48 * 3600);
+/// A worker that has run this long shows a recovery, even if the next rotation ends its watch early.
+const MIN_SERVING_PERIOD: Duration = Duration::from_secs(2);
 
 /// A worker at the time of its read.
 #[derive(Debug, Clone)]
@@ -87,7 +89,10 @@ impl WorkerFailures {
             }
             WorkerOutcome::Succeeded => {
                 self.streaks.remove(&in_replica);
-                last_failure.is_some_and(|last| now.since(last) > ROUTINE_PERIOD)
+                let has_served = now.since(at) >= MIN_SERVING_PERIOD;
+                last_failure.is_some_and(|last| {
+                    (has_served && last < at) || now.since(last) > ROUTINE_PERIOD
+                })
             }
             WorkerOutcome::Survived => {
                 if self.streaks.get(&in_replica).is_some_and(|streak| streak.last_at < at) {
@@ -135,20 +140,22 @@ mod tests {
 
     const MAIN: ProcessId = ProcessId { pid: 7, start: 1 };
 
+    fn read(index: u64, second: u64) -> WorkerRead {
+        WorkerRead {
+            service: "web".into(),
+            program: "app".into(),
+            main: MAIN,
+            revision: (1, index),
+            at: Timestamp::from_secs(second),
+        }
+    }
+
     /// Each worker has a revision, the second of its read, and its outcome. Returns the streak at
     /// revision 2, and the second since which the program has been failing.
     fn after(workers: &[(u64, u64, WorkerOutcome)]) -> (u32, Option<u64>) {
         let mut failures = WorkerFailures::default();
         for &(index, second, outcome) in workers {
-            let at = Timestamp::from_secs(second);
-            let read = WorkerRead {
-                service: "web".into(),
-                program: "app".into(),
-                main: MAIN,
-                revision: (1, index),
-                at,
-            };
-            failures.record(read, outcome, at);
+            failures.record(read(index, second), outcome, Timestamp::from_secs(second));
         }
         let count = failures.streaks(MAIN, (1, 2)).map(|(_, streak)| streak.count).sum();
         (count, failures.failing_since("web").next().map(|(_, at)| at.as_secs()))
@@ -161,6 +168,14 @@ mod tests {
         assert_eq!(after(&[(1, 1, failed), (2, 2, failed), (1, 3, failed)]), (1, Some(1)));
         assert_eq!(after(&[(2, 1, failed), (2, 2, failed)]), (2, Some(1)));
         assert_eq!(after(&[(2, 1, failed), (2, 2, Succeeded), (2, 3, failed)]), (1, Some(1)));
+    }
+
+    #[test]
+    fn a_worker_that_the_next_rotation_replaces_also_shows_a_recovery() {
+        let mut failures = WorkerFailures::default();
+        failures.record(read(1, 1), Failed(256), Timestamp::from_secs(1));
+        failures.record(read(2, 2), Succeeded, Timestamp::from_secs(5));
+        assert_eq!(failures.failing_since("web").next(), None);
     }
 
     #[test]
