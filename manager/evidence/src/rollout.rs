@@ -250,10 +250,14 @@ impl<'a> Inputs<'a> {
         if let Some(failures) = self.crash_loop(replica) {
             return Some(failures.finding(&replica.id));
         }
-        // A single failure of a worker may be the first of a loop.
-        let failures = self.new_worker_failures(replica).map(|failures| failures.last_at);
-        let since = failures.fold(replica.health_since.max(replica.receipt.at), Ord::max);
-        let watched = replica.observed_at.since(since);
+        // A server may take half a minute to exit after its workers, as gunicorn does. The node drops
+        // these failures as soon as a later worker has done well.
+        let mut failures = self.new_worker_failures(replica);
+        if failures.any(|failures| replica.observed_at.since(failures.last_at) < RECOVERY_PERIOD) {
+            let detail = "one of its processes has failed".to_owned();
+            return Some(finding(&replica.id, FindingKind::Monitored, Some(detail)));
+        }
+        let watched = replica.observed_at.since(replica.health_since.max(replica.receipt.at));
         (watched < self.monitor).then(|| finding(&replica.id, FindingKind::Monitored, None))
     }
 

@@ -73,3 +73,14 @@ fn a_read_is_awaited_twice_as_long_as_the_predecessor_took() {
         assert!(remarks[0].contains("ExecStartPost=") && remarks[1].contains("not been read"));
     }
 }
+
+#[test]
+fn workers_that_fail_without_a_successor_hold_the_rollout_for_a_minute() {
+    let mut world = World::new(Platform::Unit, "reload");
+    world.max_failures = 2;
+    world.rotate(Value::WorkersFail);
+    world.wait(60);
+    assert_eq!(world.orders.len(), 1);
+    world.wait(10);
+    assert_eq!(world.orders.len(), 3);
+}

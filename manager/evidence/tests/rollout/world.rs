@@ -58,6 +58,8 @@ pub(crate) struct World {
     pub(crate) first_read_after: u64,
     /// Since when workers have been failing.
     pub(crate) failing_since: Option<Timestamp>,
+    /// After this many failures, no further worker is started.
+    pub(crate) max_failures: u64,
     values: Vec<Value>,
     platform: Platform,
 }
@@ -93,6 +95,7 @@ impl World {
             reads_after: 0,
             first_read_after: 0,
             failing_since: None,
+            max_failures: u64::MAX,
             values: vec![Value::Good],
             platform,
         };
@@ -340,11 +343,12 @@ impl World {
                     worker_failures: Vec::new(),
                 };
                 if has_failing_workers {
+                    let count = age.min(self.max_failures);
                     replica.worker_failures.push(WorkerFailures {
                         program: "worker".to_owned(),
-                        count: age.try_into().unwrap(),
+                        count: count.try_into().unwrap(),
                         first_at: app.receipt.at,
-                        last_at: self.now,
+                        last_at: Timestamp(app.receipt.at.0 + count * SECOND),
                         status: ExitStatus::Code(1),
                     });
                 }
