@@ -91,7 +91,9 @@ fn a_fatal_signal_is_withheld_and_the_advice_finishes_the_rotation() {
 #[ignore = "needs root"]
 fn a_signal_is_sent_if_the_program_waits_for_it_or_is_started_again() {
     let waits = "signal.pthread_sigmask(signal.SIG_BLOCK, [1])\nwhile read(): signal.sigwait([1])";
-    for (settings, program) in [("", waits), ("Restart=always", "read(); time.sleep(999)")] {
+    for (settings, program) in
+        [("", waits), ("Restart=always\nRestartSec=3", "read(); time.sleep(999)")]
+    {
         let test_env = TestEnv::new();
         let machine = boot(&test_env);
         start(&machine, "signal:HUP", settings, program, "1");

@@ -1,7 +1,8 @@
 //! The rules in which a signal or a reload differs from a restart: the replica keeps running, so one
 //! success is enough to notify all others together.
 //!
-//! Invariant: a notified replica stays in the batch only while others wait for its result.
+//! Invariant: a notified replica stays in the batch only while others wait for its result, or until a
+//! restart policy has replaced it.
 
 use std::cmp::Reverse;
 
@@ -54,13 +55,15 @@ impl<'a> Inputs<'a> {
                 && self.health(replica) != Health::Unhealthy;
             return is_surplus || !self.can_update(replica);
         }
-        // Otherwise, the entry is to start a replica that an earlier change has left down.
-        let was_notified = self.observed.exits.iter().any(|exit| {
+        // Without such an exit, a missing replica is one that an earlier change has left down.
+        let exit = self.observed.exits.iter().find(|exit| {
             is_same_run(slot, &exit.id) && exit.receipt.revision >= self.rollout.change.revision
         });
+        let awaits_successor = exit.is_some_and(|exit| exit.is_restarted);
+        let is_awaited = self.is_notifying || awaits_successor;
         match occupant {
-            Occupant::Original(_) => !self.is_notifying,
-            _ if was_notified && !self.is_notifying => true,
+            Occupant::Original(_) => !is_awaited,
+            _ if exit.is_some() && !is_awaited => true,
             Occupant::Successor(_) => false,
             // Stopping the replica that has failed must not pass the value on.
             Occupant::Nobody
