@@ -81,6 +81,7 @@ fn a_good_canary_is_promoted_and_a_bad_one_crashes_only_one_program() {
         "failed (exit status: 1); version 2 stays",
     );
     wait_for_versions(cluster, "222");
+    cluster.ok(["secret", "status", "--wait=read", "--wait-timeout=60s", "pw"]);
     let output = rotate(cluster, &["--canary=20s"], "bad");
     assert_output(&output, 1, "has exited (exit code 3); version 2 stays");
     let ended =
