@@ -204,16 +204,18 @@ fn the_package_adopts_a_manual_installation() {
     assert_eq!(machine.ok(FIND_ID), cluster);
 }
 
-/// Creates the package of 0.2.0, with the program, the units and the scripts of its commit.
-fn released_package(to: &Path) {
-    let script = "set -e; mkdir -p old/DEBIAN; install -D \"$0/keyhole\" old/usr/bin/keyhole\n\
-        install -D -m 644 -t old/usr/lib/systemd/system \"$0\"/packaging/systemd/*\n\
-        install \"$0\"/packaging/scripts/* old/DEBIAN\n\
-        dpkg-deb -f \"$1\" | sed 's/^Version: .*/Version: 0.2.0/' > old/DEBIAN/control\n\
-        dpkg-deb -Znone -b old old.deb";
+/// Creates `VERSION.deb` in `to`, with the program, the units and the scripts of a released commit.
+fn released_package(commit: &str, version: &str, to: &Path) {
+    let script = r#"set -e; mkdir -p "$2/DEBIAN"; install -D "$0/keyhole" "$2/usr/bin/keyhole"
+        install -D -m 644 -t "$2/usr/lib/systemd/system" "$0"/packaging/systemd/*
+        users=$0/packaging/sysusers.conf
+        [ ! -e "$users" ] || install -D -m 644 "$users" "$2/usr/lib/sysusers.d/keyhole.conf"
+        install "$0"/packaging/scripts/* "$2/DEBIAN"
+        dpkg-deb -f "$1" | sed "s/^Version: .*/Version: $2/" > "$2/DEBIAN/control"
+        dpkg-deb -Znone -b "$2" "$2.deb""#;
     let mut command = Command::new("sh");
-    command.args(["-c", script]).arg(dir().join("1c621bf")).arg(package()).current_dir(to);
-    assert!(command.status().expect("sh is there").success());
+    command.args(["-c", script]).arg(dir().join(commit)).arg(package()).arg(version);
+    assert!(command.current_dir(to).status().expect("sh is there").success());
 }
 
 #[test]
@@ -223,9 +225,9 @@ fn an_upgrade_gives_the_manager_its_own_user_and_no_read_fails() {
     let disk = test_env.small_disk("disk", 2048);
     let machine = boot(&test_env, &disk, "bookworm");
     prepare_docker(&machine);
-    released_package(machine.dir());
+    released_package("1c621bf", "0.2.0", machine.dir());
     std::fs::copy(package(), machine.dir().join("keyhole.deb")).unwrap();
-    machine.ok("cd /tmp/test && apt install -y docker.io ./old.deb");
+    machine.ok("cd /tmp/test && apt install -y docker.io ./0.2.0.deb");
     provide_image(&machine);
     machine.ok("mkdir -m 700 /mnt/key && echo KEYHOLE_MANAGER_RUN_KEK_FILE=/mnt/key/kek >> /etc/default/keyhole");
     machine.ok("keyhole cluster init");
@@ -243,13 +245,41 @@ fn an_upgrade_gives_the_manager_its_own_user_and_no_read_fails() {
     machine.ok("keyhole cluster rotate-store-keys --wait && test -x /usr/lib/keyhole/unlock/tpm");
     stop_reader(&machine);
 
-    // The way back, as the changelog has it.
-    machine.ok("systemctl stop keyhole-manager && chown root /mnt/key/kek");
-    machine.ok("cd /tmp/test && apt install -y --allow-downgrades ./old.deb && systemctl start keyhole-manager");
-    assert_eq!(machine.ok(FIND_ID), cluster);
-    machine.ok("cd /tmp/test && apt install ./keyhole.deb");
     machine.power_off();
     let machine = boot(&test_env, &disk, "bookworm");
     assert_eq!(machine.ok(FIND_ID), cluster);
     assert_eq!(machine.ok(user), "keyhole-manager\n");
+}
+
+#[test]
+#[ignore = "scripts/soak package makes the packages"]
+fn no_read_fails_in_an_upgrade_from_the_previous_release_or_on_the_way_back() {
+    let test_env = TestEnv::new();
+    let disk = test_env.small_disk("disk", 2048);
+    let machine = boot(&test_env, &disk, "trixie");
+    prepare_docker(&machine);
+    let previous = "0.4.0";
+    let current = env!("CARGO_PKG_VERSION");
+    released_package("90f188b7", previous, machine.dir());
+    std::fs::copy(package(), machine.dir().join(format!("{current}.deb"))).unwrap();
+    machine.ok(&format!("apt install -y docker.io /tmp/test/{previous}.deb"));
+    provide_image(&machine);
+    machine.ok("keyhole cluster init");
+    machine.ok(
+        "printf 'one\\n' | keyhole secret create pw - && keyhole service create pw --secret pw",
+    );
+    start_reader(&machine);
+    let cluster = machine.ok(FIND_ID);
+
+    for version in [current, previous, current] {
+        machine.ok(&format!("apt install -y --allow-downgrades /tmp/test/{version}.deb"));
+        assert_eq!(machine.ok(FIND_ID), cluster);
+        for unit in ["keyhole-manager", "keyhole-node"] {
+            let running = format!("/proc/$(systemctl show -P MainPID {unit})/exe --version");
+            assert_eq!(machine.ok(&running), format!("keyhole {version}\n"), "{unit}");
+        }
+        machine.ok("keyhole node status --wait");
+    }
+    machine.ok("keyhole cluster update --level 4");
+    stop_reader(&machine);
 }
