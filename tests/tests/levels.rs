@@ -147,11 +147,11 @@ fn expiry_dates_survive_the_raise_to_level_4_and_a_restore() {
     let restored = Cluster::start_on(cluster.test_env().clone());
 
     let shown = restored.ok(["secret", "inspect", "token"]);
-    let years: Vec<&str> =
-        shown.match_indices("-01-01T00").map(|(at, _)| &shown[at - 4..at]).collect();
+    let dates: Vec<&str> =
+        shown.split(r#""ExpiresAt": ""#).skip(1).map(|date| &date[..10]).collect();
     assert_eq!(
-        BTreeSet::from_iter(years),
-        ["2401", "2402", "2403", "2404", "2405"].into(),
+        BTreeSet::from_iter(dates),
+        ["2401-01-01", "2402-01-01", "2403-01-01", "2404-01-01", "2405-01-01"].into(),
         "{shown}"
     );
     assert!(!shown.contains("keyhole.expires"), "{shown}");
