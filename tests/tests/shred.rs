@@ -277,17 +277,37 @@ fn secrets_can_be_removed_on_a_disk_without_room_for_a_snapshot() {
     assert_eq!(cluster.ok(["secret", "ls", "-q"]).lines().count(), 33);
 }
 
+fn free_mib(disk: &Path) -> u64 {
+    let stat = rustix::fs::statvfs(disk).unwrap();
+    (stat.f_bavail * stat.f_frsize) >> 20
+}
+
+/// The log grows in steps of 8 MiB. A whole step would leave no room for the smallest snapshot.
+#[test]
+#[ignore = "needs root"]
+fn the_log_takes_only_what_it_needs_from_the_reserve() {
+    let test_env = Arc::new(TestEnv::new());
+    let disk = test_env.small_disk("m", 96);
+    let cluster = Cluster::start_on(Arc::clone(&test_env));
+    cluster.create_secrets(["first".to_owned()], b"one");
+    let ballast = usize::try_from(free_mib(disk.mount_point()) - 11).unwrap() << 20;
+    fs::write(disk.mount_point().join("ballast"), vec![1; ballast]).unwrap();
+
+    cluster.create_secrets((0..18).map(|number| format!("s{number}")), &[7; 500_000]);
+
+    wait::until("room for a snapshot", || match free_mib(disk.mount_point()) {
+        8.. => Ok(()),
+        free => Err(format!("{free} MiB are free")),
+    });
+}
+
 #[test]
 #[ignore = "needs root"]
 fn removing_secrets_frees_a_log_that_has_grown_into_the_reserve() {
     let test_env = Arc::new(TestEnv::new());
     let disk = test_env.small_disk("m", 96);
     let cluster = Cluster::start_on(Arc::clone(&test_env));
-    let free = || {
-        rustix::fs::statvfs(disk.mount_point())
-            .map(|stat| (stat.f_bavail * stat.f_frsize) >> 20)
-            .unwrap()
-    };
+    let free = || free_mib(disk.mount_point());
     let mut names = Vec::new();
     while free() >= 11 || !cluster.ok(["cluster", "status"]).contains("its Raft log is growing") {
         names.push(format!("s{}", names.len()));

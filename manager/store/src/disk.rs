@@ -163,8 +163,12 @@ impl DiskFile for RealFile {
     }
 
     fn reserve(&self, size: u64) {
-        // Some file systems cannot do this. On a full disk, the next write may still fit.
-        let _ = fallocate(&self.0, FallocateFlags::empty(), 0, size);
+        // Unused blocks must not come out of the reserve, or no snapshot might fit any more.
+        let growth = size.saturating_sub(self.size().unwrap_or(0));
+        if leave_room_after(&self.0, growth).is_ok() {
+            // Some file systems cannot do this.
+            let _ = fallocate(&self.0, FallocateFlags::empty(), 0, size);
+        }
     }
 
     fn is_same(&self, metadata: &fs::Metadata) -> bool {
@@ -196,9 +200,13 @@ pub(super) fn list_dir(dir: &Path) -> io::Result<Vec<String>> {
 
 /// Fails with `StorageFull` if only the reserved space is left on the filesystem of `file`.
 pub fn leave_room(file: &File) -> io::Result<()> {
+    leave_room_after(file, 0)
+}
+
+fn leave_room_after(file: &File, growth: u64) -> io::Result<()> {
     let disk = rustix::fs::fstatvfs(file)?;
     let [free, total] = [disk.f_bavail, disk.f_blocks].map(|n| n.saturating_mul(disk.f_frsize));
-    if free < COMMIT_RESERVE_BYTES.min(total / 8) {
+    if free.saturating_sub(growth) < COMMIT_RESERVE_BYTES.min(total / 8) {
         let reason =
             format!("the last {free} bytes of its disk are reserved for the manager's database");
         return Err(io::Error::new(io::ErrorKind::StorageFull, reason));
