@@ -4,8 +4,10 @@
 //! A namespace lives as long as the process that holds it, and these processes exit with the test.
 //! A cut is a blackhole route: packets disappear, and the connections see only silence.
 
-use std::net::{Ipv4Addr, SocketAddr, TcpListener};
+use std::collections::BTreeSet;
+use std::net::{Ipv4Addr, SocketAddr};
 use std::process::{Child, Command, Stdio};
+use std::sync::Mutex;
 
 use crate::daemon::die_with_parent;
 use crate::wait;
@@ -161,10 +163,20 @@ fn address(host: usize) -> Ipv4Addr {
 }
 
 /// A loopback address that no other test process uses, because the IP address contains this
-/// process's pid.
+/// process's pid. No two calls return the same one.
 pub fn free_address() -> SocketAddr {
+    static TAKEN: Mutex<BTreeSet<SocketAddr>> = Mutex::new(BTreeSet::new());
     let pid = std::process::id();
     let host = Ipv4Addr::new(127, 64 | (pid >> 16) as u8, (pid >> 8) as u8, pid as u8);
-    let listener = TcpListener::bind((host, 0)).expect("a loopback address");
-    listener.local_addr().expect("it is bound")
+    loop {
+        // If another thread forks now, its child keeps the socket until `exec`. A listening socket
+        // would block the port for that long.
+        let socket = tokio::net::TcpSocket::new_v4().expect("a socket");
+        socket.set_reuseaddr(true).expect("a socket has this option");
+        socket.bind((host, 0).into()).expect("a loopback address");
+        let address = socket.local_addr().expect("it is bound");
+        if TAKEN.lock().expect("no panic while it is held").insert(address) {
+            return address;
+        }
+    }
 }
