@@ -167,11 +167,12 @@ impl DatabaseContainer<'_> {
 
     async fn run(&self, script: &str, input: &str) -> Result<Output, Failure> {
         let mut command = program::docker();
-        command.args(self.session.engine.options()).env_remove("DOCKER_CONTEXT").args([
-            "exec",
-            "--interactive",
-            self.id,
-        ]);
+        command.args(self.session.engine.options()).env_remove("DOCKER_CONTEXT").arg("exec");
+        // Docker can lose the end of an empty input, and the SQL client would wait for it for ever.
+        if !input.is_empty() {
+            command.arg("--interactive");
+        }
+        command.arg(self.id);
         if let Some(launcher) = launcher::prefix(&self.inspect_running().await?) {
             command.args(launcher.iter().map(text)).arg("--");
         }
