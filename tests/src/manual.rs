@@ -43,8 +43,7 @@ impl Machines {
         let machine = self.machine(host);
         let script = format!("{FUNCTIONS}\n{command}\n");
         fs::write(machine.dir().join("command"), script).expect("the ground is ours");
-        // Only a hang may reach this limit. On a busy machine, an Ansible playbook takes three minutes.
-        machine.log_in("timeout 400 bash /tmp/test/command 2>&1")
+        machine.log_in("timeout 120 bash /tmp/test/command 2>&1")
     }
 
     /// Adds text to the end of a file.
