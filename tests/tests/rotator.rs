@@ -345,6 +345,12 @@ fn a_leak_a_removal_and_a_restored_backup_leave_working_passwords() {
     fs::write(&phrase, "correct horse battery staple").unwrap();
     shop.machine.cluster.ok(["cluster", "backup", "--passphrase-file", &phrase, &backup]);
 
+    for file in ["-", "./password", "password.txt"] {
+        let refused = shop.machine.cluster.keyhole(["secret", "rotate", "--now", "db", file]);
+        assert_eq!(refused.code, 1, "{}", refused.stderr);
+        assert!(refused.stderr.contains("--now takes no file"), "{}", refused.stderr);
+    }
+
     let leaked = works(&shop, "db").unwrap();
     let told = shop.machine.cluster.ok(["secret", "rotate", "--now", "db", "api"]);
     assert!(told.contains("db: version 2 (") && told.contains("api: version "), "{told}");

@@ -53,6 +53,10 @@ pub(super) async fn run(
                     .with_details(status.message().lines().map(str::to_owned))
                     .with_details(remedy::value_commands("rotate", name))
             }
+            // Without `--now`, the second of two arguments would be a file.
+            Code::NotFound if names.len() == 2 => Failure::from(status).with_details([
+                "--now takes no file: to give the new value yourself, leave out --now".to_owned(),
+            ]),
             _ => Failure::from(status),
         })?;
     let requested = requested.into_inner().rotations;
