@@ -40,7 +40,7 @@ pub enum SecretCommand {
     #[command(after_help = "Examples:\n  \
         keyhole secret create --generate db_password\n  \
         keyhole secret create -l env=prod tls_key ./key.pem\n  \
-        keyhole secret create --expires 2027-01-02 api_token ./token")]
+        keyhole secret create --expires 2099-01-02 api_token ./token")]
     Create(SecretCreateArgs),
     /// Replace the value of existing secrets, also in running tasks
     #[command(after_help = "Examples:\n  \
