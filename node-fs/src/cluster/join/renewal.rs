@@ -18,7 +18,9 @@ const CHECK_INTERVAL: Duration = Duration::from_secs(10);
 const SPREAD_INTERVAL: Duration = Duration::from_secs(60);
 /// The delay after a failed renewal is a tenth of the time until expiry, within these limits.
 const MIN_RETRY_DELAY: Duration = Duration::from_secs(1);
-const MAX_RETRY_DELAY: Duration = Duration::from_secs(300);
+/// A connected node with an old certificate can block the next rotation of the root CA, whose error
+/// tells the operator to wait for this long.
+const MAX_RETRY_DELAY: Duration = SPREAD_INTERVAL;
 
 /// Renews a node's certificate as long as the node's worker runs.
 #[derive(Debug)]
@@ -229,7 +231,7 @@ mod tests {
     #[test]
     fn a_failed_renewal_is_retried_more_often_near_expiry() {
         let leaf = subject(0, 100_000);
-        assert_eq!(retry_after(&leaf, 0), MAX_RETRY_DELAY);
+        assert_eq!(retry_after(&leaf, 0), Duration::from_secs(60));
         assert_eq!(retry_after(&leaf, 99_900), Duration::from_secs(10));
         assert_eq!(retry_after(&leaf, 100_000), MIN_RETRY_DELAY);
         assert_eq!(retry_after(&leaf, 200_000), MIN_RETRY_DELAY, "expired: still trying");
