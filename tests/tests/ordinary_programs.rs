@@ -170,6 +170,27 @@ fn a_failure_code_counts_unless_somebody_has_asked_for_the_stop() {
 
 #[test]
 #[ignore = "needs root"]
+fn a_manual_restart_during_a_health_survey_does_not_stall_the_rollout() {
+    let test_env = TestEnv::new();
+    let machine = boot(&test_env);
+    let program = "read(); os.system('systemd-notify --ready'); time.sleep(999)";
+    start(&machine, "restart", "Type=notify\nNotifyAccess=all", program, "1");
+    rotate(&machine, "two", 0, "kept running");
+
+    // The node runs this after it has listed its tasks, and before it looks for their processes.
+    let wrapper = "#!/bin/sh\n\
+        mkdir /run/keyhole/restarted 2>/dev/null && /usr/bin/systemctl restart web@1\n\
+        echo >>/run/keyhole/queries\n\
+        exec /usr/bin/systemctl \"$@\"\n";
+    fs::write(machine.dir().join("systemctl"), wrapper).unwrap();
+    machine.ok("install /tmp/test/systemctl /usr/local/bin");
+    machine.wait_until("later surveys", "test \"$(wc -l </run/keyhole/queries)\" -ge 4");
+    machine.ok(&format!("keyhole secret status {WAIT} pw && keyhole status --check"));
+    assert_eq!(machine.ok("cat /run/read1"), "one\ntwo\ntwo\n");
+}
+
+#[test]
+#[ignore = "needs root"]
 fn a_replacement_that_reads_only_on_demand_is_mentioned() {
     let test_env = TestEnv::new();
     let machine = boot(&test_env);

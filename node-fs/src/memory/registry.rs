@@ -223,7 +223,7 @@ pub struct TaskRegistry {
 /// later.
 ///
 /// Whether a container still has a volume is found out later.
-fn cgroup_exists(root: &CgroupRoot, task: &Task) -> bool {
+pub(crate) fn cgroup_exists(root: &CgroupRoot, task: &Task) -> bool {
     let Some(cgroup) = task.cgroup() else { return true };
     match root.id_of(&cgroup.path) {
         Ok(id) => id == cgroup.id,

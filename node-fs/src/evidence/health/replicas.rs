@@ -18,7 +18,7 @@ use crate::evidence::reload_history::LastReload;
 use crate::evidence::workload::Workload;
 use crate::kernel::clock::now;
 use crate::kernel::process_handle::{ProcessHandle, TICK_NANOS, started_at};
-use crate::memory::registry::{Task, TaskKind};
+use crate::memory::registry::{Task, TaskKind, cgroup_exists};
 
 /// After this long without a survey, it is unknown when a replica's health changed.
 const HISTORY_LIFETIME: Duration = Duration::from_secs(180);
@@ -125,6 +125,11 @@ impl<'a> ReplicaSearch<'a> {
                 &self.sources.updater,
                 &mut self.members,
             );
+            // A unit that has restarted meanwhile has a new cgroup at the same path, so these
+            // processes would be those of the next task.
+            if !cgroup_exists(&self.sources.cgroups, task) {
+                continue;
+            }
             for pids in self.main_processes(task, &workload, &members) {
                 let replica = self.replica(request, assigned, task, &pids, &members, &usage);
                 replicas.entry(request.service.clone()).or_default().extend(replica);
