@@ -161,11 +161,13 @@ impl Windows {
             left -= served;
             until = outage.start;
         }
-        match until.checked_sub(left) {
-            Some(limit) if windows.opened.is_none_or(|opened| opened <= limit) => {
-                Access::RunsAfter(limit)
-            }
-            _ => Access::WholeTask,
+        // Only the wait of a new task for its files begins at zero.
+        let is_first_window = until.is_zero();
+        let limit = until.saturating_sub(left);
+        if is_first_window || windows.opened.is_some_and(|opened| opened > limit) {
+            Access::WholeTask
+        } else {
+            Access::RunsAfter(limit)
         }
     }
 }

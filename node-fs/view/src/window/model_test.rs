@@ -142,6 +142,24 @@ fn a_lost_record_closes_the_window_and_a_revoked_file_stays_closed_while_it_is_s
 }
 
 #[test]
+fn a_window_that_is_longer_than_the_uptime_still_needs_a_record() {
+    let now = Duration::from_secs(1);
+    let key = "key".parse().unwrap();
+    let shown = assignment(1, 0, true);
+
+    let mut lost = Windows::default();
+    lost.prepare(task(), None, &shown, now);
+    assert_eq!(lost.access(task(), &key, now), Access::RunsAfter(Duration::ZERO));
+    lost.open(task(), now);
+    assert_eq!(lost.access(task(), &key, now), Access::WholeTask);
+
+    let mut registered = Windows::default();
+    registered.register(task());
+    registered.prepare(task(), None, &shown, now);
+    assert_eq!(registered.access(task(), &key, now), Access::WholeTask);
+}
+
+#[test]
 fn a_container_cannot_become_a_new_run_with_a_cgroup_of_its_own() {
     let [outer, own, inner] = ["a", "b", "c"].map(|digit| digit.repeat(64));
     for (node, container) in [
