@@ -6,3 +6,4 @@ pub mod keeper;
 pub mod meter;
 pub mod report;
 pub mod supervisor;
+pub(crate) mod worker_lock;

@@ -337,6 +337,22 @@ fn two_nodes_cannot_share_a_data_directory() {
     fixture.assert_healthy();
 }
 
+/// The worker of a killed supervisor can release its sockets before its lock.
+#[test]
+#[ignore = "needs root"]
+fn a_node_waits_for_the_lock_of_an_exiting_worker() {
+    let mut machine = Machine::start();
+    machine.node.supervisor().terminate();
+    let lock = File::open(machine.node.data().join("lock")).unwrap();
+    lock.lock().unwrap();
+
+    let mut next = Daemon::start(machine.node.test_env(), "next", machine.node.start_command());
+    next.wait_for_word("unlock");
+    drop(lock);
+    next.wait_for_word("ready");
+    assert!(next.terminate().success());
+}
+
 #[test]
 #[ignore = "needs root"]
 fn running_daemons_survive_clock_jumps() {

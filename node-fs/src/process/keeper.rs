@@ -16,22 +16,19 @@ use std::time::{Duration, Instant};
 
 use keyhole_wire::private_socket::{ListenerError, listen};
 use rustix::event::{PollFd, PollFlags, Timespec};
-use rustix::fs::FlockOperation;
 use rustix::process::{Pid, PidfdFlags, Signal};
 
 use super::fd_passing::{OwnedFds, receive, send};
 use super::inheritance::{InheritGuard, NamedFds};
 use super::supervisor::upgrade::{KEEPER, StartCommand};
 use super::supervisor::{HAND_OVER, RestartThrottle};
+use super::worker_lock::wait_until_unlocked;
 use crate::kernel::sys;
 
 /// What one keeper asks of another: to hand over, or to be waited for.
 const TAKE_OVER: u8 = b'T';
 const STAND_BY: u8 = b'S';
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(1);
-/// How long the worker of a killed supervisor may take to exit.
-const WORKER_EXIT_TIMEOUT: Duration = Duration::from_secs(10);
-const CHECK_INTERVAL: Duration = Duration::from_millis(5);
 
 /// Whether a keeper has started this process.
 pub fn has_keeper() -> bool {
@@ -194,18 +191,6 @@ fn accept(listener: &UnixListener) -> io::Result<(u8, UnixStream)> {
     let mut request = [0];
     other.read_exact(&mut request)?;
     Ok((request[0], other))
-}
-
-/// Waits until the previous worker is gone. Otherwise the next one would mistake it for another
-/// node.
-fn wait_until_unlocked(lock: &Path) {
-    let Ok(file) = std::fs::File::open(lock) else { return };
-    let began = Instant::now();
-    while rustix::fs::flock(&file, FlockOperation::NonBlockingLockShared).is_err()
-        && began.elapsed() < WORKER_EXIT_TIMEOUT
-    {
-        std::thread::sleep(CHECK_INTERVAL);
-    }
 }
 
 /// Waits until one of the descriptors can be read, or is closed, and says which.

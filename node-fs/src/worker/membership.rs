@@ -11,6 +11,7 @@ use crate::cluster::join::{IdentityStore, JoinError, Membership, StoreError};
 use crate::config::NodeConfig;
 use crate::memory::registry;
 use crate::process::report::Reporter;
+use crate::process::worker_lock::wait_until_unlocked;
 use crate::tasks::servers::Servers;
 use crate::tasks::volumes::socket;
 
@@ -59,6 +60,7 @@ pub(super) fn open_store(
 pub(super) fn lock(data_dir: &Path) -> Result<std::fs::File, WorkerError> {
     use std::os::unix::fs::OpenOptionsExt;
     let path = data_dir.join("lock");
+    wait_until_unlocked(&path);
     let file = std::fs::File::options()
         .write(true)
         .create(true)
