@@ -1,5 +1,7 @@
 //! Who still has an old version of a secret: `secret status` and `rotate --wait=read`.
 
+use keyhole_proto::v1;
+use keyhole_tests::operator::Operator;
 use keyhole_tests::{Daemon, Machine, wait};
 use rustix::process::Signal;
 
@@ -291,5 +293,22 @@ fn files_open_or_mapped_across_a_node_stop_have_an_unknown_version() {
             probe.open(machine.secret_path("pw"), libc::O_RDONLY).unwrap();
             wait_for_state(&machine, "current", "version 2");
         }
+    }
+}
+
+/// Without the CLI, the request often arrives within the clock tick of the read.
+#[test]
+#[ignore = "needs root"]
+fn a_process_is_current_immediately_after_its_read() {
+    let machine = machine();
+    let task = machine.task("jobs");
+    let runtime = tokio::runtime::Runtime::new().unwrap();
+    let mut operator = runtime.block_on(Operator::connect(machine.cluster.socket())).unwrap();
+    for round in 0..30 {
+        machine.rotate("pw", round.to_string());
+        assert_eq!(task.text(machine.secret_path("pw")), Ok(round.to_string()));
+        let request = v1::ObjectRequest { object: "pw".to_owned() };
+        let status = runtime.block_on(operator.api.secret_status(request)).unwrap().into_inner();
+        assert_eq!(status.tasks[0].outdated(), v1::Verdict::No, "{status:?}");
     }
 }

@@ -13,6 +13,7 @@ use std::collections::BTreeSet;
 use std::io;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
+use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 
 use keyhole_domain::{SecretId, TaskId};
@@ -28,17 +29,20 @@ use crate::evidence::reader_journal::JournaledReaders;
 use crate::evidence::reload_history::ReloadHistory;
 use crate::evidence::service_reads::{ServiceRead, ServiceReads};
 use crate::kernel::clock::now;
-use crate::kernel::processes::moment;
+use crate::kernel::processes::{moment, tick};
 use crate::memory::registry::{LiveTasks, Task};
 use crate::serve::view_updater::UpdaterHandle;
 
 /// How often exited processes and ended tasks are pruned.
 const PRUNE_INTERVAL: Duration = Duration::from_secs(60);
+const TICK_CHECK_INTERVAL: Duration = Duration::from_millis(1);
 
 /// The readers of all secrets on this node. Clones share one table.
 #[derive(Debug, Clone)]
 pub struct ReaderTracker {
     readers: Arc<Mutex<JournaledReaders>>,
+    /// The clock tick of the newest read that has changed the table.
+    last_read_tick: Arc<AtomicU64>,
     opens: Arc<Mutex<RecentOpens>>,
     reload_history: Arc<ReloadHistory>,
     exits: Arc<ExitLog>,
@@ -64,6 +68,7 @@ impl ReaderTracker {
         let older_than_mount = Arc::new(Mutex::new(older_than_mount));
         Self {
             readers: Arc::new(Mutex::new(readers)),
+            last_read_tick: Arc::default(),
             opens: Arc::default(),
             reload_history,
             exits,
@@ -112,7 +117,9 @@ impl ReaderTracker {
             // After a rollback, a file may come back with its original timestamp.
             self.exits.record_receipt(task);
         }
-        readers.apply(&ReadersChange::Read(read, process.clone(), moment()));
+        let moment = moment();
+        readers.apply(&ReadersChange::Read(read, process.clone(), moment));
+        self.last_read_tick.store(moment.tick, Ordering::Release);
         drop(readers);
         self.exits.watch_worker(task, process);
     }
@@ -181,6 +188,15 @@ impl ReaderTracker {
             }
         }
         self.readers.lock().compact();
+    }
+
+    /// Blocks for at most one tick. A census in the tick of a read cannot tell which came first, so
+    /// it would assume that the reader still has its previous version.
+    fn wait_for_tick_after_last_read(&self) {
+        let last_read = self.last_read_tick.load(Ordering::Acquire);
+        while tick() == last_read {
+            std::thread::sleep(TICK_CHECK_INTERVAL);
+        }
     }
 
     /// Finds the processes of a task, and records them in the table.

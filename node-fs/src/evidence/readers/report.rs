@@ -59,6 +59,7 @@ struct ReportBuilder<'a> {
 impl ReaderTracker {
     /// Blocks while it reads `/proc`.
     pub fn report(&self, request: &v1::ReadsQuestion, updater: &UpdaterHandle) -> v1::ReadsAnswer {
+        self.wait_for_tick_after_last_read();
         // The view comes first. Whoever reads after this moment gets these versions or newer ones.
         let view = updater.published_view().view().clone();
         let tasks = updater.tasks();
