@@ -3,14 +3,14 @@
 /// The highest supported cluster level. Every format and rule that older managers do not support
 /// belongs to a level, and is used only in clusters at that level or above.
 /// [`crate::min_level`] lists the features of each level.
-pub const NEWEST_LEVEL: u32 = 4;
+pub const NEWEST_LEVEL: u32 = 5;
 
 /// The level of the previous release. Older managers are refused, and a cluster below this level
 /// raises itself to it (ADR 32).
-pub const PREVIOUS_LEVEL: u32 = 3;
+pub const PREVIOUS_LEVEL: u32 = 4;
 
 /// The first release that supports each level, starting at level 1.
-const RELEASES: [&str; NEWEST_LEVEL as usize] = ["0.2", "0.3", "0.4", "0.5"];
+const RELEASES: [&str; NEWEST_LEVEL as usize] = ["0.2", "0.3", "0.4", "0.5", "0.6"];
 
 /// Returns the first release that supports a level, for messages.
 pub fn first_release(level: u32) -> &'static str {

@@ -18,6 +18,9 @@ POD_FIELDS = {
     "extraVolumeMounts": [{"name": "extra", "mountPath": "/extra"}],
 }
 
+UPGRADE = "helm upgrade keyhole packaging/kubernetes -n keyhole --wait --reuse-values"
+ROLLBACK = "helm rollback keyhole -n keyhole --wait"
+
 
 def values(cluster: Cluster) -> None:
     """The API server accepts all values at once, and each reaches every pod."""
@@ -86,22 +89,35 @@ def tag_image(cluster: Cluster, tag: str) -> None:
     cluster.run(f"ctr -n k8s.io images tag $(ctr -n k8s.io images ls -q | grep /keyhole: | sort | tail -n 1) localhost/keyhole:{tag}")
 
 
+def check_rotation(cluster: Cluster, keyhole: str) -> None:
+    until("a rotation", lambda: cluster.run(f"{keyhole} secret rotate --wait db_password -", "upgraded"))
+    until("the new value", lambda: cluster.inside("reader", f"cat {SECRET}") == "upgraded")
+
+
 def previous_chart(cluster: Cluster) -> None:
-    """Upgrades from the chart of 0.4.0, back, and up again, while its managers run."""
+    """Upgrades from the chart of 0.5.0, back, and up again, while its managers run."""
     if (cluster.folder / "old.tar").exists():
         cluster.run(f"ctr -n k8s.io images import {cluster.folder}/old.tar")
     else:
-        tag_image(cluster, "0.4.0")
+        tag_image(cluster, "0.5.0")
+    keyhole = start_anew(cluster, f"helm install keyhole {HERE}/chart-0.5.0.tgz -n keyhole --wait")
+    with no_read_fails(cluster):
+        for command in [UPGRADE, ROLLBACK, UPGRADE]:
+            cluster.run(command)
+        check_rotation(cluster, keyhole)
+
+
+def chart_without_policy(cluster: Cluster) -> None:
+    """The chart of 0.4.0 has no admission policy. The managers never have their right to patch without it."""
+    tag_image(cluster, "0.4.0")
     keyhole = start_anew(cluster, f"helm install keyhole {HERE}/chart-0.4.0.tgz -n keyhole --wait")
-    upgrade = "helm upgrade keyhole packaging/kubernetes -n keyhole --wait --reuse-values"
     with no_read_fails(cluster), policy.never_unrestricted(cluster):
-        cluster.run(upgrade)
+        cluster.run(UPGRADE)
         until("the right", lambda: cluster.run(policy.MAY_PATCH))
-        cluster.run("helm rollback keyhole -n keyhole --wait")
+        cluster.run(ROLLBACK)
         cluster.refused(policy.MAY_PATCH)
-        cluster.run(upgrade)
-        until("a rotation", lambda: cluster.run(f"{keyhole} secret rotate --wait db_password -", "upgraded"))
-        until("the new value", lambda: cluster.inside("reader", f"cat {SECRET}") == "upgraded")
+        cluster.run(UPGRADE)
+        check_rotation(cluster, keyhole)
 
 
 def old_chart(cluster: Cluster) -> None:
@@ -116,8 +132,7 @@ def old_chart(cluster: Cluster) -> None:
             cluster.run(f"helm upgrade keyhole packaging/kubernetes -n keyhole --wait {option}")
             assert cluster.node_pod() != before
             fill_machine(cluster)
-        until("a rotation", lambda: cluster.run(f"{keyhole} secret rotate --wait db_password -", "upgraded"))
-        until("the new value", lambda: cluster.inside("reader", f"cat {SECRET}") == "upgraded")
+        check_rotation(cluster, keyhole)
     assert not cluster.get("events -A --field-selector reason=Preempted")["items"]
 
 

@@ -361,6 +361,7 @@ SCENES = [
     unlocking,
     uninstall,
     platforms.previous_chart,
+    platforms.chart_without_policy,
     platforms.old_chart,
     platforms.gitops,
 ]
@@ -373,6 +374,7 @@ SLOW = [
     operations.status,
     operations.stale_restore,
     platforms.previous_chart,
+    platforms.chart_without_policy,
     platforms.old_chart,
     platforms.gitops,
 ]

@@ -199,7 +199,7 @@ fn a_project_needs_level_2_and_can_have_an_empty_value() {
         let shop = shop(crate::levels::old_cluster("case-sensitive"), "secrets: [pw, key]");
         let output = shop.run("up -d", b"");
         assert!(output.code == 125 && output.stderr.contains("--level 2"), "{output:?}");
-        shop.machine.cluster.ok(["cluster", "update", "--level", "3"]);
+        shop.machine.cluster.ok(["cluster", "update", "--level", "4"]);
         let output = shop.run("up -d", b"");
         assert_eq!(output.code, 0, "{output:?}");
         shop.machine.cluster.ok(["secret", "rotate", "--allow-empty", "shop_pw", "/dev/null"]);

@@ -20,12 +20,12 @@ use prost::Message;
 use tempfile::TempDir;
 
 /// The releases with a set.
-const RELEASES: [&str; 5] = ["3df7d90", "aeb4bae", "1c621bf", "2a1432cf", "90f188b7"];
+const RELEASES: [&str; 6] = ["3df7d90", "aeb4bae", "1c621bf", "2a1432cf", "90f188b7", "4d69377e"];
 /// The index of the first release in [`RELEASES`] whose stores have format 2.
 const FIRST_OF_FORMAT_2: usize = 2;
 /// The sets of the releases, and of the last commit whose stores had format 1.
-const SETS: [&str; 6] =
-    [RELEASES[0], "4f0666a", RELEASES[1], RELEASES[2], RELEASES[3], RELEASES[4]];
+const SETS: [&str; 7] =
+    [RELEASES[0], "4f0666a", RELEASES[1], RELEASES[2], RELEASES[3], RELEASES[4], RELEASES[5]];
 
 fn golden() -> PathBuf {
     Path::new(env!("CARGO_MANIFEST_DIR")).join("golden")
@@ -90,6 +90,12 @@ fn all_data_of_2a1432cf_opens() {
 #[ignore = "needs root"]
 fn all_data_of_90f188b7_opens() {
     assert_opens("90f188b7");
+}
+
+#[test]
+#[ignore = "needs root"]
+fn all_data_of_4d69377e_opens() {
+    assert_opens("4d69377e");
 }
 
 /// Only the rotator asks for this file, and only about a credential that it wants to revoke.
@@ -169,6 +175,11 @@ fn below_level_3_each_command_has_the_audit_line_of_2a1432cf() {
 #[test]
 fn at_level_3_each_command_has_the_audit_line_of_90f188b7() {
     assert_same_audit_lines("90f188b7");
+}
+
+#[test]
+fn at_level_4_each_command_has_the_audit_line_of_4d69377e() {
+    assert_same_audit_lines("4d69377e");
 }
 
 fn assert_same_audit_lines(release: &str) {

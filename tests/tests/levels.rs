@@ -1,4 +1,4 @@
-//! Clusters of old releases move to level 3 by themselves, and claim no health until then
+//! Clusters of old releases move to level 4 by themselves, and claim no health until then
 //! (docs/operate/upgrade.md).
 //!
 //! `golden/old-levels.tar.gz` has two data directories of 0.4.0, each with the secret `pw`:
@@ -30,9 +30,9 @@ fn level(cluster: &Cluster) -> String {
     cluster.ok(["cluster", "status", "-f", "{{.Level}}"])
 }
 
-fn wait_for_level_3(cluster: &Cluster) {
-    wait::until("level 3", || match level(cluster) {
-        level if level == "3\n" => Ok(()),
+fn wait_for_level_4(cluster: &Cluster) {
+    wait::until("level 4", || match level(cluster) {
+        level if level == "4\n" => Ok(()),
         level => Err(level),
     });
 }
@@ -40,7 +40,7 @@ fn wait_for_level_3(cluster: &Cluster) {
 pub(super) fn remove_absent_manager(cluster: &Cluster) {
     let absent = cluster.ok(["manager", "ls", "-q", "-f", "role=learner"]);
     cluster.ok(["manager", "rm", absent.trim()]);
-    wait_for_level_3(cluster);
+    wait_for_level_4(cluster);
 }
 
 fn problems(cluster: &Cluster) -> String {
@@ -62,7 +62,7 @@ fn a_cluster_waits_if_the_case_of_a_host_name_matters() {
     assert_eq!(level(&cluster), "0\n");
 
     cluster.ok(["service", "update", "upper", "--constraint-rm", "node.hostname!=GOLDEN"]);
-    wait_for_level_3(&cluster);
+    wait_for_level_4(&cluster);
     assert!(!problems(&cluster).contains("suspended"));
     wait::until("the node's level", || match cluster.keyhole(hidden) {
         output if output.code == 0 => Ok(()),
@@ -71,11 +71,11 @@ fn a_cluster_waits_if_the_case_of_a_host_name_matters() {
     let read = || task.text(node.path("conf/.env")).map_err(|error| format!("{error:?}"));
     assert_eq!(wait::until("the new file", read), "first");
 
-    let refused = cluster.refused(["cluster", "update", "--level", "5"]);
-    assert!(refused.contains("which supports levels up to 4"), "{refused}");
-    assert_eq!(level(&cluster), "3\n", "an operator can still go back to 0.4");
-    cluster.ok(["cluster", "update", "--level", "4"]);
-    assert_eq!(level(&cluster), "4\n");
+    let refused = cluster.refused(["cluster", "update", "--level", "6"]);
+    assert!(refused.contains("which supports levels up to 5"), "{refused}");
+    assert_eq!(level(&cluster), "4\n", "an operator can still go back to 0.5");
+    cluster.ok(["cluster", "update", "--level", "5"]);
+    assert_eq!(level(&cluster), "5\n");
 }
 
 #[test]
@@ -90,7 +90,7 @@ fn restarts_are_suspended_until_every_manager_is_upgraded() {
         "trap exit TERM; read x <pw; echo ready; while :; do sleep 0.05; done",
     );
     let reason = "restarts are suspended and the health of services is unknown, because the \
-                  cluster is at level 2; it moves to level 3 once all managers are reachable";
+                  cluster is at level 2; it moves to level 4 once all managers are reachable";
     assert!(problems(cluster).contains(reason), "{}", problems(cluster));
     let refused = cluster.refused(["cluster", "update", "--level", "3"]);
     assert!(refused.contains("(127.0.0.1:7072) is unreachable"), "{refused}");
@@ -112,7 +112,6 @@ fn restarts_are_suspended_until_every_manager_is_upgraded() {
 #[ignore = "needs root"]
 fn expiry_dates_survive_the_raise_to_level_4_and_a_restore() {
     let mut cluster = old_cluster("absent-manager");
-    remove_absent_manager(&cluster);
     let write = |verb, year: u32, value: &[u8]| {
         cluster
             .ok_with(["secret", verb, "--expires", &format!("{year}-01-01"), "token", "-"], value);
@@ -121,7 +120,7 @@ fn expiry_dates_survive_the_raise_to_level_4_and_a_restore() {
     write("rotate", 2402, b"two");
     write("rotate", 2400, b"three");
     write("apply", 2403, b"three");
-    cluster.ok(["cluster", "update", "--level", "4"]);
+    remove_absent_manager(&cluster);
     write("rotate", 2400, b"four");
     write("apply", 2404, b"four");
     write("rotate", 2405, b"five");

@@ -258,9 +258,9 @@ fn no_read_fails_in_an_upgrade_from_the_previous_release_or_on_the_way_back() {
     let disk = test_env.small_disk("disk", 2048);
     let machine = boot(&test_env, &disk, "trixie");
     prepare_docker(&machine);
-    let previous = "0.4.0";
+    let previous = "0.5.0";
     let current = env!("CARGO_PKG_VERSION");
-    released_package("90f188b7", previous, machine.dir());
+    released_package("4d69377e", previous, machine.dir());
     std::fs::copy(package(), machine.dir().join(format!("{current}.deb"))).unwrap();
     machine.ok(&format!("apt install -y docker.io /tmp/test/{previous}.deb"));
     provide_image(&machine);
@@ -280,6 +280,6 @@ fn no_read_fails_in_an_upgrade_from_the_previous_release_or_on_the_way_back() {
         }
         machine.ok("keyhole node status --wait");
     }
-    machine.ok("keyhole cluster update --level 4");
+    machine.ok("keyhole cluster update --level 5");
     stop_reader(&machine);
 }

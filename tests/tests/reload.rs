@@ -92,9 +92,8 @@ read x < "$0"; echo ready; while :; do sleep 0.02; done"#;
 
 #[test]
 #[ignore = "needs root"]
-fn at_level_3_a_node_notifies_its_programs_one_at_a_time() {
+fn below_level_4_a_node_notifies_its_programs_one_at_a_time() {
     let cluster = crate::levels::old_cluster("absent-manager");
-    crate::levels::remove_absent_manager(&cluster);
     let machine = Machine { node: cluster.node(), cluster };
     machine.cluster.ok(["service", "create", "app", "--secret", "pw", "--on-rotate=signal:HUP"]);
     let log = machine.node.test_env().dir().join("log");

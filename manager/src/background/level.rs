@@ -6,22 +6,19 @@ use std::collections::BTreeSet;
 use std::sync::Arc;
 use std::time::Duration;
 
-use keyhole_domain::{NEWEST_LEVEL, PREVIOUS_LEVEL};
+use keyhole_domain::{NEWEST_LEVEL, PREVIOUS_LEVEL, min_level};
 use keyhole_state::{Command, State};
 
 use crate::authz::{Authorized, OwnWork};
 use crate::manager::Manager;
 use crate::peer_reports::ClusterSessions;
 
-/// Restarts are suspended until the raise, so it should follow the last upgrade closely.
+/// Restarts may be suspended until the raise, so it should follow the last upgrade closely.
 const CHECK_INTERVAL: Duration = Duration::from_millis(250);
 
 pub(crate) async fn raise_old_level(manager: Arc<Manager>, by: Authorized<OwnWork>) {
-    let is_old = || manager.view(&by, State::level) < PREVIOUS_LEVEL;
-    if !is_old() {
-        return;
-    }
-    while is_old() {
+    let were_restarts_suspended = manager.view(&by, State::level) < min_level::ROLLOUTS;
+    while manager.view(&by, State::level) < PREVIOUS_LEVEL {
         if let Some(members) = upgraded_members(&manager, &by).await {
             let command = Command::RaiseLevel { level: PREVIOUS_LEVEL, members };
             match manager.propose(&by, command).await {
@@ -31,7 +28,7 @@ pub(crate) async fn raise_old_level(manager: Arc<Manager>, by: Authorized<OwnWor
         }
         tokio::time::sleep(CHECK_INTERVAL).await;
     }
-    if manager.replica_status(&by).is_leader {
+    if were_restarts_suspended && manager.replica_status(&by).is_leader {
         for command in manager.view(&by, State::resume_suspended_restarts) {
             if let Err(error) = manager.propose_if_due(&by, command).await {
                 tracing::warn!(error, "cannot resume a service's restarts; restart it yourself");

@@ -14,11 +14,12 @@ use prost_reflect::{
 use super::encoded_records;
 
 /// The messages of each released cluster level, beginning with level 0.
-const RELEASED: [&str; 4] = [
+const RELEASED: [&str; 5] = [
     "../../tests/golden/store-0.proto",
     "../../tests/golden/store-1.proto",
     "../../tests/golden/store-2.proto",
     "../../tests/golden/store-3.proto",
+    "../../tests/golden/store-4.proto",
 ];
 
 fn pool(file: &str) -> DescriptorPool {
