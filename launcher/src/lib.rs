@@ -7,9 +7,11 @@ pub mod env_file;
 mod environment;
 mod files;
 mod health_check;
+mod search_path;
 mod variable;
 
 pub use environment::{Environment, LaunchError};
+pub use search_path::is_missing_program;
 pub use variable::{Variable, VariableError};
 
 /// The name of the launcher's process. It tells the node that a read becomes a variable.

@@ -3,12 +3,12 @@
 //! Containers keep their command lines across upgrades, so never remove an option.
 
 use std::ffi::OsString;
-use std::io::{ErrorKind, Write};
+use std::io::Write;
 use std::os::unix::process::CommandExt;
 use std::path::PathBuf;
 use std::process::{Command, ExitCode};
 
-use keyhole_launcher::{Environment, PROGRAM};
+use keyhole_launcher::{Environment, PROGRAM, is_missing_program};
 
 const USAGE: &str = "usage: keyhole-launch [--env NAME=FILE]... [--env-file FILE]... [--keep NAME]... \
     [--directory DIR] [--health-check] -- COMMAND [ARG]...";
@@ -34,13 +34,23 @@ fn main() -> ExitCode {
 
     // `exec` returns only if it fails.
     let error = command.exec();
-    let code =
-        if error.kind() == ErrorKind::NotFound { EXIT_NOT_FOUND } else { EXIT_CANNOT_EXECUTE };
     // Without a shell, `PGPASSWORD=secret psql` makes the assignment the program's name. Cut the
     // name at `=`, so that the message does not reveal the value.
     let program = command.get_program().to_string_lossy();
     let name = program.split('=').next().unwrap_or_default();
-    report_failure(code, &format!("cannot execute {name}: {error}"))
+    if is_missing_program(command.get_program(), search_path(&command).as_deref(), &error) {
+        report_failure(EXIT_NOT_FOUND, &format!("cannot execute {name}: command not found"))
+    } else {
+        report_failure(EXIT_CANNOT_EXECUTE, &format!("cannot execute {name}: {error}"))
+    }
+}
+
+/// The `PATH` of the command, which a task's file may have set.
+fn search_path(command: &Command) -> Option<OsString> {
+    match command.get_envs().find(|(name, _)| *name == "PATH") {
+        Some((_, path)) => path.map(OsString::from),
+        None => std::env::var_os("PATH"),
+    }
 }
 
 fn report_failure(code: u8, reason: &str) -> ExitCode {

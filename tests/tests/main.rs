@@ -78,6 +78,7 @@ mod rollout;
 mod rotator;
 mod run_user;
 mod sandbox;
+mod search_path;
 mod semantics_attrs;
 mod semantics_caller;
 mod semantics_dirs;

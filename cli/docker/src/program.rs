@@ -8,6 +8,7 @@ use std::os::unix::process::CommandExt;
 use std::path::PathBuf;
 use std::process::Stdio;
 
+use keyhole_launcher::is_missing_program;
 use keyhole_terminal::child::{HandledSignals, StopRequest, exit_code, signal};
 use keyhole_terminal::failure::Failure;
 use rustix::fs::{MemfdFlags, memfd_create};
@@ -77,11 +78,12 @@ pub(crate) async fn output(arguments: &[OsString]) -> Result<String, Failure> {
 }
 
 pub(crate) fn spawn_error(error: &io::Error) -> Failure {
-    match error.kind() {
-        io::ErrorKind::NotFound => Failure::command_not_found(
+    if is_missing_program("docker".as_ref(), std::env::var_os("PATH").as_deref(), error) {
+        Failure::command_not_found(
             "docker: command not found in PATH; install Docker's client (Debian: docker.io or docker-cli)",
-        ),
-        _ => Failure::cannot_execute(format!("docker: cannot be executed: {error}")),
+        )
+    } else {
+        Failure::cannot_execute(format!("docker: cannot be executed: {error}"))
     }
 }
 

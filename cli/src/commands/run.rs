@@ -251,8 +251,8 @@ fn find_program(program: &Path) -> Result<PathBuf, Failure> {
         let file = dir.join(program);
         match check_executable(&file) {
             Ok(()) => return Ok(file),
-            Err(error) if error.kind() == io::ErrorKind::NotFound => {}
-            Err(error) if error.kind() == io::ErrorKind::NotADirectory => {}
+            // As in a shell, this also skips a directory that the user may not search.
+            Err(_) if !file.exists() => {}
             Err(error) => first_error = first_error.or(Some((file, error))),
         }
     }

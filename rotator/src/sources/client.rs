@@ -38,10 +38,15 @@ pub(super) struct ClientProgram {
 
 impl ClientProgram {
     pub(super) fn require_installed(&self) -> Result<(), Failure> {
+        self.installed_name().map(drop)
+    }
+
+    fn installed_name(&self) -> Result<&'static str, Failure> {
         let path = std::env::var_os("PATH").unwrap_or_default();
-        let is_installed = std::env::split_paths(&path)
-            .any(|dir| self.names.iter().any(|name| dir.join(name).is_file()));
-        if is_installed { Ok(()) } else { Err(self.not_installed()) }
+        let mut names = self.names.iter().copied();
+        names
+            .find(|name| std::env::split_paths(&path).any(|dir| dir.join(name).is_file()))
+            .ok_or_else(|| self.not_installed())
     }
 
     fn spawn(
@@ -49,27 +54,19 @@ impl ClientProgram {
         arguments: &[OsString],
         variables: &[(&str, OsString)],
     ) -> Result<Child, Failure> {
-        for name in self.names {
-            let spawned = Command::new(name)
-                .args(arguments)
-                .env_clear()
-                .env("LC_ALL", "C")
-                .env("PATH", std::env::var_os("PATH").unwrap_or_default())
-                .envs(variables.iter().map(|(name, value)| (name, value)))
-                .kill_on_drop(true)
-                .stdin(Stdio::piped())
-                .stdout(Stdio::piped())
-                .stderr(Stdio::piped())
-                .spawn();
-            match spawned {
-                Ok(child) => return Ok(child),
-                Err(error) if error.kind() == io::ErrorKind::NotFound => continue,
-                Err(error) => {
-                    return Err(Failure::new(format!("cannot start {}: {error}", self.names[0])));
-                }
-            }
-        }
-        Err(self.not_installed())
+        let name = self.installed_name()?;
+        Command::new(name)
+            .args(arguments)
+            .env_clear()
+            .env("LC_ALL", "C")
+            .env("PATH", std::env::var_os("PATH").unwrap_or_default())
+            .envs(variables.iter().map(|(name, value)| (name, value)))
+            .kill_on_drop(true)
+            .stdin(Stdio::piped())
+            .stdout(Stdio::piped())
+            .stderr(Stdio::piped())
+            .spawn()
+            .map_err(|error| Failure::new(format!("cannot start {name}: {error}")))
     }
 
     fn not_installed(&self) -> Failure {
