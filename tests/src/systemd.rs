@@ -41,8 +41,6 @@ exec env -i container=kht /lib/systemd/systemd --system --log-target=journal
 
 /// The settings that a machine needs only because it runs inside another one.
 const NESTING: &str = r#"
-# A node refuses to run in a pid namespace, unless all its tasks are there too.
-echo KEYHOLE_NODE_RUN_OWN_NAMESPACES=1 > /etc/default/keyhole
 mkdir -p /etc/containers/containers.conf.d
 cat > /etc/containers/containers.conf.d/nesting.conf <<END
 [containers]

@@ -47,10 +47,13 @@ fn boot(test_env: &TestEnv, disk: &SmallDisk, distribution: &str) -> Systemd {
     let machine = Systemd::boot_distribution(test_env, disk, &dir().join(distribution));
     machine.ok("ip link add eth0 type veth peer name other && ip link set other up && ip addr add 10.0.0.1/24 dev eth0");
     machine.ok("ip link set eth0 up && ip route add default dev eth0");
-    // The node runs in the same namespaces as all its tasks.
+    machine
+}
+
+/// Before 0.6, a node refuses a systemd that has namespaces of its own.
+fn allow_old_node(machine: &Systemd) {
     machine.ok("mkdir -p /etc/systemd/system/keyhole-node.service.d");
     machine.ok("printf '[Service]\\nEnvironment=KEYHOLE_NODE_RUN_OWN_NAMESPACES=1\\n' > /etc/systemd/system/keyhole-node.service.d/test.conf");
-    machine
 }
 
 fn prepare_docker(machine: &Systemd) {
@@ -155,6 +158,7 @@ fn the_package_adopts_a_manual_installation() {
     let test_env = TestEnv::new();
     let disk = test_env.small_disk("disk", 2048);
     let machine = boot(&test_env, &disk, "bookworm");
+    allow_old_node(&machine);
     prepare_docker(&machine);
     machine.ok("apt install -y docker.io");
     provide_image(&machine);
@@ -224,6 +228,7 @@ fn an_upgrade_gives_the_manager_its_own_user_and_no_read_fails() {
     let test_env = TestEnv::new();
     let disk = test_env.small_disk("disk", 2048);
     let machine = boot(&test_env, &disk, "bookworm");
+    allow_old_node(&machine);
     prepare_docker(&machine);
     released_package("1c621bf", "0.2.0", machine.dir());
     std::fs::copy(package(), machine.dir().join("keyhole.deb")).unwrap();
@@ -257,6 +262,7 @@ fn no_read_fails_in_an_upgrade_from_the_previous_release_or_on_the_way_back() {
     let test_env = TestEnv::new();
     let disk = test_env.small_disk("disk", 2048);
     let machine = boot(&test_env, &disk, "trixie");
+    allow_old_node(&machine);
     prepare_docker(&machine);
     let previous = "0.5.0";
     let current = env!("CARGO_PKG_VERSION");

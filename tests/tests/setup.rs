@@ -1,7 +1,9 @@
 //! How machines create and join a cluster: `keyhole cluster init` and `keyhole cluster join`.
 
-use keyhole_tests::TestEnv;
+use std::process::Command;
+
 use keyhole_tests::systemd::Systemd;
+use keyhole_tests::{TestEnv, run};
 
 const PRERM: &str = include_str!("../../packaging/scripts/prerm");
 const POSTRM: &str = include_str!("../../packaging/scripts/postrm");
@@ -113,7 +115,7 @@ fn without_systemd_two_commands_start_the_new_cluster() {
     let commands: Vec<&str> = said.lines().filter_map(|line| line.strip_prefix("    ")).collect();
     assert_eq!(commands.len(), 2, "{said}");
     for command in commands {
-        machine.ok(&format!("systemd-run -q -E KEYHOLE_NODE_RUN_OWN_NAMESPACES=1 {command}"));
+        machine.ok(&format!("systemd-run -q {command}"));
     }
     machine.ok("keyhole cluster status --wait && keyhole node status --wait");
     assert_eq!(machine.ok("keyhole node ls -q | wc -l"), "1\n");
@@ -177,7 +179,7 @@ fn status_detects_settings_that_would_break_the_next_start() {
     let shows = |text: &str| {
         machine.wait_until(text, &format!("keyhole status --format json | grep '{text}'"));
     };
-    machine.ok("cp /etc/default/keyhole /tmp/clean && systemctl disable -q keyhole-manager");
+    machine.ok("touch /etc/default/keyhole && cp /etc/default/keyhole /tmp/clean && systemctl disable -q keyhole-manager");
     machine.ok("echo KEYHOLE_MANAGER_RUN_KEK_FILE=/key/kek >> /etc/default/keyhole");
     machine.ok("echo KEYHOLE_MANAGER_RUN_LISTNE=:1 >> /etc/default/keyhole");
     shows("it is now configured with the key file /key/kek");
@@ -234,4 +236,85 @@ fn the_hint_for_a_missing_manager_depends_on_the_machine() {
     one.ok("systemctl stop keyhole-manager");
     let stopped = one.run("keyhole --context default status");
     assert!(stopped.stderr.contains("systemctl status keyhole-manager"), "{stopped:?}");
+}
+
+/// The test machine is like WSL2 and LXC: its systemd is not in the kernel's initial namespaces.
+#[test]
+#[ignore = "needs root"]
+fn a_systemd_with_its_own_namespaces_is_a_machine_and_callers_from_outside_get_nothing() {
+    let test_env = TestEnv::new();
+    let machine = Systemd::boot(&test_env, &[]);
+    // WSL2 also leaves its mounts private.
+    machine.ok("! test -e /etc/default/keyhole && mount --make-rprivate /");
+    init(&machine);
+    machine.ok("systemd-run -q keyhole run --service web -- sleep 999");
+    let task = machine.wait_until("the task", "pgrep -x sleep");
+    let task = task.trim();
+    let cgroup = machine.ok(&format!("sed -n s/^0:://p /proc/{task}/cgroup"));
+    let enter = format!("echo 0 > 'sys/fs/cgroup{}/cgroup.procs'", cgroup.trim());
+
+    for root in [".".to_owned(), format!("proc/{task}/root")] {
+        let read = format!("{enter} && cat {root}/run/secrets/db_password");
+        assert_eq!(machine.log_in(&format!("cd / && {read}")).stdout, "correct horse");
+        let mut outside = Command::new("sh");
+        outside.current_dir(machine.root()).args(["-c", &read]);
+        let output = run(outside, b"");
+        assert!(output.stdout.is_empty() && output.stderr.contains("cat: "), "{output:?}");
+    }
+
+    for (options, kind) in [("-pf --mount-proc", "pid"), ("-pf", "pid"), ("-C", "cgroup")] {
+        let refused = machine.log_in(&format!("unshare {options} keyhole node run"));
+        assert!(refused.stderr.contains(&format!("its own {kind} namespace")), "{refused:?}");
+    }
+}
+
+#[test]
+#[ignore = "needs root"]
+fn init_and_join_change_nothing_if_the_node_cannot_start() {
+    let test_env = TestEnv::new();
+    let machine = Systemd::boot(&test_env, &[]);
+    let changes =
+        "find /var/lib/keyhole /etc/default/keyhole; systemctl is-enabled keyhole-manager";
+    let before = machine.run(changes).stdout;
+    for (obstacle, said) in [
+        ("mount --bind /etc/hostname /dev/fuse;", "modprobe fuse"),
+        ("mount -o remount,bind,ro /sys/fs/cgroup;", "mount it read-write"),
+        ("umount /sys/fs/cgroup;", "no cgroup v2 hierarchy"),
+        ("unshare --user --map-root-user --mount", "privileged LXC"),
+        ("setpriv --bounding-set=-dac_read_search,-sys_admin", "CAP_SYS_ADMIN"),
+        ("mount -o bind,ro /etc /etc;", "cannot write to /etc/systemd/system"),
+        ("mount -t tmpfs -o size=4k none /var/lib;", "No space left"),
+        ("mount -o remount,bind,ro /run;", "cannot create /run/secrets"),
+        (
+            "mount -t tmpfs none /etc/default; echo KEYHOLE_NODE_RUN_LOG_LEVEL=a=b > /etc/default/keyhole;",
+            "is not a level",
+        ),
+        ("mount --mkdir -t tmpfs none /run/secrets;", "already a mount point"),
+        ("touch /run/secrets/other;", "KEYHOLE_NODE_RUN_MOUNT in /etc/default/keyhole"),
+        (
+            "mount -t tmpfs none /etc/default; echo KEYHOLE_NODE_RUN_OFFLINE_GRACE=soon > /etc/default/keyhole;",
+            "OFFLINE_GRACE: invalid value",
+        ),
+        ("systemctl mask -q keyhole-node;", "systemctl unmask keyhole-node"),
+    ] {
+        for command in ["keyhole cluster init", "keyhole cluster join 127.0.0.1:7070"] {
+            let refused = machine.run(&format!("unshare -m sh -c '{obstacle} {command}'"));
+            assert!(refused.code == 1 && refused.stderr.contains(said), "{obstacle} {refused:?}");
+            assert_eq!(machine.run(changes).stdout, before, "{obstacle} {command}");
+        }
+    }
+
+    let init = "keyhole cluster init --advertise one:7070";
+    let read_only = "mount -o bind,ro /etc/default /etc/default";
+    let refused = machine.run(&format!("unshare -m sh -c '{read_only}; {init}'"));
+    assert!(refused.stderr.contains("cannot write to /etc/default/keyhole"), "{refused:?}");
+
+    // The command cannot know that a drop-in avoids the occupied directory.
+    machine.ok("systemctl unmask keyhole-node");
+    machine.ok("printf '[Service]\\nEnvironment=KEYHOLE_NODE_RUN_MOUNT=/run/other\\n' | systemctl edit --stdin keyhole-node");
+    machine.ok("systemd-run -q --socket-property=ListenStream=0.0.0.0:7070 true");
+    let refused = machine.run(init);
+    assert!(refused.stderr.contains("KEYHOLE_MANAGER_RUN_LISTEN in /etc/default"), "{refused:?}");
+    machine.ok("echo KEYHOLE_MANAGER_RUN_LISTEN=0.0.0.0:7071 > /etc/default/keyhole");
+    machine.ok("keyhole cluster init && findmnt /run/other");
 }

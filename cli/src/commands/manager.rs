@@ -153,6 +153,7 @@ impl ManagerRunArgs {
     }
 
     pub(crate) fn config(self) -> Result<ManagerConfig, Failure> {
+        self.logs.filter()?;
         if self.cert_expiry.is_some_and(|time| time < Duration::from_secs(10)) {
             return Err(Failure::usage("--cert-expiry must be at least 10s"));
         }

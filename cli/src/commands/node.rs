@@ -167,7 +167,7 @@ fn run_mounter() -> Result<(), Failure> {
 }
 
 impl NodeRunArgs {
-    fn config(self) -> NodeConfig {
+    pub(crate) fn config(self) -> NodeConfig {
         let defaults = NodeConfig::default();
         NodeConfig {
             data_dir: self.data_dir,

@@ -34,16 +34,19 @@ impl LogOptions {
         ["--log-level", &self.log_level, "--log-format", format].map(str::to_owned)
     }
 
-    /// Starts the log on standard error. An invalid `--log-level` is an error.
-    pub(crate) fn start(&self) -> Result<(), Failure> {
-        let filter: EnvFilter = self.log_level.parse().map_err(|error| {
+    pub(crate) fn filter(&self) -> Result<EnvFilter, Failure> {
+        self.log_level.parse().map_err(|error| {
             Failure::usage(format!(
                 "--log-level {:?} is not a level or filter: {error}",
                 self.log_level
             ))
-        })?;
+        })
+    }
+
+    /// Starts the log on standard error. An invalid `--log-level` is an error.
+    pub(crate) fn start(&self) -> Result<(), Failure> {
         let lines = tracing_subscriber::fmt()
-            .with_env_filter(filter)
+            .with_env_filter(self.filter()?)
             .with_writer(std::io::stderr)
             .with_ansi(keyhole_terminal::console::use_colour(&std::io::stderr()));
         let started = match self.log_format {

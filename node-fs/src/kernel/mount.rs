@@ -91,15 +91,24 @@ impl MountPoint {
         let path = resolve(wanted)?;
         let lock = lock(&path)?;
         detach_stale(&path)?;
-        let files =
-            rustix::fs::Dir::read_from(&lock).map_err(system_error(describe("list", &path)))?;
-        let has_files = files.into_iter().any(|entry| {
-            entry.is_ok_and(|entry| !matches!(entry.file_name().to_bytes(), b"." | b".."))
-        });
-        if has_files {
-            return Err(MountError::NotEmpty { path });
-        }
+        check_empty(&lock, &path)?;
         Ok(Self { path, lock })
+    }
+
+    /// Checks that [`Self::claim`] would accept this path, and changes nothing.
+    pub fn check_free(wanted: &Path) -> Result<(), MountError> {
+        if wanted.parent().is_some_and(|parent| !parent.exists()) {
+            return check_creatable(wanted);
+        }
+        let path = resolve(wanted)?;
+        let entries = mountinfo::read().map_err(io_error("read /proc/self/mountinfo"))?;
+        match mountinfo::top_mount_at(&entries, &path) {
+            Some(top) if top.fs_type != FS_TYPE => {
+                Err(MountError::Occupied { fs_type: top.fs_type.clone(), path })
+            }
+            None if path.symlink_metadata().is_err() => check_creatable(&path),
+            _ => check_empty(&lock(&path)?, &path),
+        }
     }
 
     /// The mount point that another process has claimed. `lock` is that process's descriptor.
@@ -135,6 +144,24 @@ impl AsFd for MountPoint {
 
 fn describe(doing: &str, path: &Path) -> String {
     format!("{doing} {}", path.display())
+}
+
+fn check_creatable(path: &Path) -> Result<(), MountError> {
+    let existing = path.ancestors().find(|path| path.exists()).unwrap_or(Path::new("."));
+    rustix::fs::access(existing, rustix::fs::Access::WRITE_OK)
+        .map_err(system_error(describe("create", path)))
+}
+
+fn check_empty(directory: &OwnedFd, path: &Path) -> Result<(), MountError> {
+    let files =
+        rustix::fs::Dir::read_from(directory).map_err(system_error(describe("list", path)))?;
+    let has_files = files.into_iter().any(|entry| {
+        entry.is_ok_and(|entry| !matches!(entry.file_name().to_bytes(), b"." | b".."))
+    });
+    if has_files {
+        return Err(MountError::NotEmpty { path: path.to_owned() });
+    }
+    Ok(())
 }
 
 /// Locks the directory at `path`, below all mounts. Creates it if it is missing.

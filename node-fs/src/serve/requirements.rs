@@ -5,6 +5,10 @@ use std::io;
 use std::os::unix::fs::MetadataExt;
 use std::path::{Path, PathBuf};
 
+use rustix::fs::Access;
+
+use crate::kernel::cgroups::{CgroupError, CgroupRoot};
+use crate::kernel::mount::FuseControl;
 use crate::kernel::processes;
 use crate::serve::caller::CallerResolver;
 
@@ -49,10 +53,19 @@ pub enum RequirementError {
     CgroupNamespace,
     #[error("{} is not a character device: remove it and load the kernel module with \"modprobe fuse\"", .path.display())]
     NotADevice { path: PathBuf },
+    #[error(
+        "cannot mount the FUSE control filesystem: {0}; a container needs CAP_SYS_ADMIN and no user \
+         namespace, as with `docker run --privileged` or a privileged LXC container"
+    )]
+    CannotMount(io::Error),
+    #[error("cannot create cgroups in {}: {source}; mount it read-write, as `docker run --privileged` does", .path.display())]
+    ReadOnlyCgroups { path: PathBuf, source: io::Error },
+    #[error(transparent)]
+    Cgroups(#[from] CgroupError),
 }
 
 /// Checks the user, the kernel and `/dev/fuse`. The cgroup hierarchy is checked by
-/// [`CgroupRoot::find`](crate::kernel::cgroups::CgroupRoot::find). The error of that function also
+/// [`CgroupRoot::find`]. The error of that function also
 /// says how to fix the problem.
 pub fn check() -> Result<(), RequirementError> {
     check_user(rustix::process::geteuid().as_raw())?;
@@ -60,21 +73,37 @@ pub fn check() -> Result<(), RequirementError> {
     check_fuse(Path::new("/dev/fuse"))
 }
 
+/// Checks that root may mount filesystems, and create and open cgroups, which a container may forbid.
+pub fn check_privileges(cgroup_parent: &Path) -> Result<(), RequirementError> {
+    FuseControl::open().map_err(RequirementError::CannotMount)?;
+    let root = CgroupRoot::find()?;
+    let parent = root.path().join(cgroup_parent);
+    let existing = parent.ancestors().find(|path| path.exists()).unwrap_or(root.path());
+    rustix::fs::access(existing, Access::WRITE_OK).map_err(|error| {
+        RequirementError::ReadOnlyCgroups { path: existing.to_owned(), source: error.into() }
+    })?;
+    root.lineage(root.id()).map(drop).map_err(|_| RequirementError::NoIdentity)
+}
+
 /// The inode numbers of the initial namespaces (`enum init_ns_ino` of linux/nsfs.h).
 const INIT_PID_NAMESPACE: u64 = 0xEFFF_FFFC;
 const INIT_CGROUP_NAMESPACE: u64 = 0xEFFF_FFFB;
 
 /// Checks that this process can identify all processes of the machine, and use their cgroups.
+///
+/// A systemd with namespaces of its own, as in WSL2 or LXC, counts as a machine. This check only
+/// finds mistakes: a caller from outside has no pid here, and gets nothing either way.
 pub fn check_namespaces() -> Result<(), RequirementError> {
-    // If there is no such file, the kernel has no such namespaces.
-    let is_other = |kind: &str, initial: u64| {
-        let file = processes::own_namespace(kind).and_then(|file| file.metadata());
-        file.is_ok_and(|file| file.ino() != initial)
+    let has_systemd = processes::read_text(1, "comm").is_ok_and(|name| name == "systemd\n");
+    let is_machine_wide = |kind: &str, initial: u64| {
+        // If there is no such file, the kernel has no such namespaces.
+        inode(processes::own_namespace(kind)).is_none_or(|own| own == initial)
+            || (has_systemd && is_shared_with_pid_1(kind))
     };
-    if is_other("pid", INIT_PID_NAMESPACE) {
+    if !is_machine_wide("pid", INIT_PID_NAMESPACE) {
         return Err(RequirementError::PidNamespace);
     }
-    if is_other("cgroup", INIT_CGROUP_NAMESPACE) {
+    if !is_machine_wide("cgroup", INIT_CGROUP_NAMESPACE) {
         return Err(RequirementError::CgroupNamespace);
     }
     Ok(())
@@ -83,18 +112,22 @@ pub fn check_namespaces() -> Result<(), RequirementError> {
 /// The same in Kubernetes, whose machine may itself be a container. There, the pod has to share
 /// these namespaces with the machine's first process.
 pub fn check_pod_namespaces() -> Result<(), RequirementError> {
-    let inode = |file: io::Result<std::fs::File>| Some(file.ok()?.metadata().ok()?.ino());
-    let is_shared = |kind: &str| {
-        inode(processes::own_namespace(kind)) == inode(processes::open(1, &format!("ns/{kind}")))
-    };
     // Without `hostPID`, the first process is this container's own.
-    if is_shared("mnt") {
+    if is_shared_with_pid_1("mnt") {
         return Err(RequirementError::PidNamespace);
     }
-    if !is_shared("cgroup") {
+    if !is_shared_with_pid_1("cgroup") {
         return Err(RequirementError::CgroupNamespace);
     }
     Ok(())
+}
+
+fn is_shared_with_pid_1(kind: &str) -> bool {
+    inode(processes::own_namespace(kind)) == inode(processes::open(1, &format!("ns/{kind}")))
+}
+
+fn inode(file: io::Result<std::fs::File>) -> Option<u64> {
+    Some(file.ok()?.metadata().ok()?.ino())
 }
 
 /// Checks that this process can find the cgroup of a caller. It tries this with itself.

@@ -4,6 +4,7 @@
 //! first-start option or token. A service with an empty data directory, for example because
 //! its disk is not mounted, never creates or joins a cluster.
 
+mod preflight;
 mod services;
 mod settings;
 
@@ -18,12 +19,11 @@ use keyhole_client::manager::ManagerClient;
 use keyhole_client::options::global::GlobalOptions;
 use keyhole_client::options::host::{ManagerAddress, UNIT_DATA_DIR, host_and_port};
 use keyhole_commands::cluster::lock;
-use keyhole_manager::app::{self, JoinManager, ManagerConfig};
+use keyhole_manager::app::{self, JoinManager, ManagerConfig, StartError};
 use keyhole_manager::store::Store;
 use keyhole_manager::unlock::{FirstUnlockKey, UnlockProgram};
 use keyhole_node_fs::cluster::join::{IdentityStore, Membership};
 use keyhole_node_fs::memory::registry;
-use keyhole_node_fs::serve::requirements;
 use keyhole_proto::v1;
 use keyhole_proto::v1::operator_client::OperatorClient;
 use keyhole_terminal::console::Console;
@@ -31,7 +31,7 @@ use keyhole_terminal::failure::Failure;
 use keyhole_terminal::value::{prompt_secret, protect_process};
 use keyhole_wire::token::JoinToken;
 
-use crate::options::unit_file::CommandLine;
+use crate::options::unit_file::{CommandLine, UNIT_FILE};
 use services::{MANAGER, NODE};
 use settings::UnitVariables;
 
@@ -88,7 +88,6 @@ impl ClusterInitArgs {
         command_line: CommandLine,
     ) -> Result<(), Failure> {
         check_root()?;
-        requirements::check().map_err(Failure::new)?;
         let has_units = services::has_units();
         let mut settings =
             if has_units { UnitVariables::read(command_line)? } else { UnitVariables::default() };
@@ -100,6 +99,7 @@ impl ClusterInitArgs {
         let NewManager { config, address, command } =
             NewManager::plan(global, console, &mut settings, options).await?;
         check_no_node()?;
+        preflight::check_node(console, &settings, global.config.as_deref())?;
 
         app::harden_process().map_err(Failure::new)?;
         create_cluster(global, console, &settings, &config).await?;
@@ -143,7 +143,7 @@ async fn create_cluster(
 ) -> Result<(), Failure> {
     // This manager runs only until this machine's node has joined, and the store has its keys.
     let manager =
-        app::start(ManagerConfig { init: true, ..config.clone() }).await.map_err(Failure::new)?;
+        app::start(ManagerConfig { init: true, ..config.clone() }).await.map_err(start_failure)?;
     let finished = async {
         join_own_node(settings, &config.socket, manager.address())
             .await
@@ -160,6 +160,17 @@ async fn create_cluster(
             config.data_dir.display()
         ))
     })
+}
+
+/// The manager advises `--listen`, which `init` and `join` do not have.
+fn start_failure(error: StartError) -> Failure {
+    let place = if services::has_units() { UNIT_FILE } else { "the environment" };
+    match error {
+        StartError::Port(_) => {
+            Failure::new(format!("{error} (KEYHOLE_MANAGER_RUN_LISTEN in {place})"))
+        }
+        error => Failure::new(error),
+    }
 }
 
 /// With an unlock program, turns autolock on in the manager that runs in this process.
@@ -219,6 +230,7 @@ impl NewManager {
             command += &format!(" --unlock-with {program}");
             settings.unlock_with(&mut config, program);
         }
+        preflight::check_manager(settings)?;
         if let Some(program) = &mut config.unlock_with {
             first_unlock_key(console, settings, program).await?;
         }
@@ -249,11 +261,11 @@ impl ClusterJoinArgs {
                 NewManager::plan(global, console, &mut settings, options).await?;
             let token = token_pipe(&read_token(console, "manager")?)?;
             let join = Some(JoinManager { address: self.address, token_file: fd_path(&token) });
-            app::prepare(ManagerConfig { join, ..config.clone() }).await.map_err(Failure::new)?;
+            app::prepare(ManagerConfig { join, ..config.clone() }).await.map_err(start_failure)?;
             (command, Some(config.socket))
         } else {
-            requirements::check().map_err(Failure::new)?;
             check_no_node()?;
+            preflight::check_node(console, &settings, global.config.as_deref())?;
             let token = read_token(console, "node")?;
             join_node(&settings, &self.address, &token).await?;
             ("keyhole node run".to_owned(), None)

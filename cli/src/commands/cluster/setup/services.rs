@@ -24,6 +24,28 @@ pub(super) fn has_units() -> bool {
     Path::new("/run/systemd/system").exists() && is_installed(MANAGER) && is_installed(NODE)
 }
 
+/// Whether a unit runs, or systemd is starting or restarting it.
+pub(super) fn is_started(unit: &str) -> bool {
+    property(unit, "ActiveState").is_ok_and(|state| state != "inactive" && state != "failed")
+}
+
+/// Whether the node's unit, with its drop-ins, passes the same options as the packaged one.
+pub(super) fn node_has_packaged_options() -> Result<bool, Failure> {
+    let packaged = include_str!("../../../../../packaging/systemd/keyhole-node.service");
+    Ok(option_lines(&systemctl(&["cat", NODE])?).eq(option_lines(packaged)))
+}
+
+fn option_lines(unit_file: &str) -> impl Iterator<Item = &str> {
+    unit_file.lines().filter(|line| {
+        let key = line.split_once('=').map(|(key, _)| key.trim());
+        matches!(key, Some("ExecStart" | "Environment" | "EnvironmentFile"))
+    })
+}
+
+pub(super) fn property(unit: &str, name: &str) -> Result<String, Failure> {
+    Ok(systemctl(&["show", "--value", "--property", name, unit])?.trim_end().to_owned())
+}
+
 /// Starts a unit now and at each boot.
 pub(super) fn enable(unit: &str) -> Result<(), Failure> {
     systemctl(&["enable", "--quiet", unit])?;

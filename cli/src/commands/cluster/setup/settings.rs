@@ -9,9 +9,11 @@ use std::path::{Path, PathBuf};
 use keyhole_client::options::host::NODE_SOCKET;
 use keyhole_manager::app::ManagerConfig;
 use keyhole_manager::unlock::UnlockProgram;
+use keyhole_node_fs::config::NodeConfig;
 use keyhole_terminal::failure::Failure;
 
 use crate::commands::manager::ManagerRunArgs;
+use crate::commands::node::NodeRunArgs;
 use crate::options::config::{LayeredCommand, UnitEnvironment};
 use crate::options::unit_file::{CommandLine, UNIT_FILE, UnitFile, quoted};
 
@@ -60,6 +62,15 @@ impl UnitVariables {
             .config()?,
         };
         Ok(ManagerConfig { force_new_cluster: false, metrics: None, ..config })
+    }
+
+    /// The same for this machine's node.
+    pub(super) fn node(&self, file: Option<&Path>) -> Result<NodeConfig, Failure> {
+        let unit = self.existing.as_ref();
+        let file = if unit.is_some() { self.get("KEYHOLE_CONFIG").map(Path::new) } else { file };
+        let args = LayeredCommand::predict::<NodeRunArgs>(&["node", "run"], &[], file, unit)?;
+        args.logs.filter()?;
+        Ok(args.config())
     }
 
     /// Decides at which address other machines reach this machine's manager, and remembers it for all
@@ -134,6 +145,11 @@ impl UnitVariables {
     /// The control socket of this machine's node.
     pub(super) fn node_socket(&self) -> &Path {
         Path::new(self.get("KEYHOLE_NODE_RUN_CONTROL_SOCKET").unwrap_or(NODE_SOCKET))
+    }
+
+    /// Whether [`Self::save`] will have to write to the file.
+    pub(super) fn has_unsaved(&self) -> bool {
+        self.existing.is_some() && !self.added.is_empty()
     }
 
     /// Adds the new variables to the file.
