@@ -255,13 +255,9 @@ fn killing_dev_kills_its_daemons() {
     let mut command = Command::new("unshare");
     let alone = "mount -t tmpfs kht /run && mount -t tmpfs kht /dev/shm && exec \"$@\"";
     command.args(["-m", "sh", "-c", alone, "sh"]).arg(keyhole_tests::keyhole_binary());
-    command.args([
-        "dev",
-        "--",
-        "sh",
-        "-c",
-        &format!("{}; exec sleep 1000", print_resources_script()),
-    ]);
+    // A test machine may have a mount at the default path. The node would then start its mounter.
+    command.args(["dev", "--mount"]).arg(test_env.dir().join("secrets"));
+    command.args(["--", "sh", "-c", &format!("{}; exec sleep 1000", print_resources_script())]);
     let mut daemon = Daemon::start(&test_env, "dev", command);
     let its = resources(&daemon.wait_for_word("started"));
     // No later `keyhole dev` sees the private `/run`, and so none removes the cgroup. The test has
