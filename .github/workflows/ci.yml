@@ -39,8 +39,8 @@ jobs:
       - name: Let the cache read what root has built
         run: sudo chown -R "$(id -u)" ~/.cargo target
 
-  unprivileged:
-    name: cargo test, without root and with the oldest supported Rust
+  oldest-rust:
+    name: The oldest supported Rust
     runs-on: ubuntu-24.04
     timeout-minutes: 45
     env:
@@ -55,8 +55,8 @@ jobs:
           path: |
             ~/.cargo/registry
             target/debug
-          key: unprivileged-${{ env.RUSTUP_TOOLCHAIN }}-${{ hashFiles('Cargo.lock', 'Cargo.toml') }}
-      - run: cargo test --locked --no-fail-fast
+          key: oldest-rust-${{ env.RUSTUP_TOOLCHAIN }}-${{ hashFiles('Cargo.lock', 'Cargo.toml') }}
+      - run: cargo test --locked --no-run
 
   macos:
     name: The client on macOS

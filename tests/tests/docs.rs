@@ -15,9 +15,11 @@ use keyhole_tests::manual::Machines;
 use keyhole_tests::transcript::{Block, HOST_NAME, Step, blocks};
 use regex::Regex;
 
-/// Blocks that this test does not type. CI runs the demo and the tests, `scripts/soak` builds the package,
-/// `packages.rs` types the lines that install it, and `docker.rs` those for a Swarm.
-const TESTED_ELSEWHERE: [&str; 5] = [
+/// Blocks that this test does not type. CI runs the demo and the tests, `newcomer.rs` builds and
+/// installs the package, and `docker.rs` types the lines for a Swarm.
+const TESTED_ELSEWHERE: [&str; 7] = [
+    "sudo apt update ",
+    "apt install -y docker-compose ",
     "scripts/demo ",
     "scripts/test ",
     "scripts/package ",
