@@ -26,7 +26,7 @@ jobs:
           persist-credentials: false
       - run: rustup toolchain install "$RUSTUP_TOOLCHAIN" --profile minimal
       - run: sudo apt-get update && sudo apt-get install -y podman python3-venv
-      - run: dpkg-query --show gcc binutils libc6-dev
+      - run: dpkg-query --show gcc binutils libc6-dev dpkg
       - run: scripts/package
       - uses: actions/upload-artifact@v4
         with:
