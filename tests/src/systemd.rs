@@ -185,13 +185,18 @@ impl Systemd {
 
     /// As [`Self::run`], but in a cgroup of the machine, like a login.
     pub fn log_in(&self, script: &str) -> CommandOutput {
+        run(self.login_command(script), b"")
+    }
+
+    /// The command of [`Self::log_in`], for a caller that needs more time.
+    pub fn login_command(&self, script: &str) -> Command {
         let enter =
             r#"mkdir -p "$0" && echo 0 > "$0/cgroup.procs" && exec nsenter -t "$1" -a sh -c "$2""#;
         let mut command = Command::new("sh");
         command.args(["-c", enter]).arg(self.cgroup.path().join("login"));
         command.args([&self.init_pid.to_string(), script]).env_clear().envs(ENVIRONMENT);
         die_with_parent(&mut command, libc::SIGKILL);
-        run(command, b"")
+        command
     }
 
     /// The machine's `/`, as seen from outside.

@@ -63,6 +63,7 @@ mod mistakes;
 mod model;
 mod month;
 mod mysql_clients;
+mod newcomer;
 mod node_audit;
 mod offline;
 mod old_disks;
