@@ -276,32 +276,46 @@ fn init_and_join_change_nothing_if_the_node_cannot_start() {
     let changes =
         "find /var/lib/keyhole /etc/default/keyhole; systemctl is-enabled keyhole-manager";
     let before = machine.run(changes).stdout;
-    for (obstacle, said) in [
-        ("mount --bind /etc/hostname /dev/fuse;", "modprobe fuse"),
-        ("mount -o remount,bind,ro /sys/fs/cgroup;", "mount it read-write"),
-        ("umount /sys/fs/cgroup;", "no cgroup v2 hierarchy"),
-        ("unshare --user --map-root-user --mount", "privileged LXC"),
-        ("setpriv --bounding-set=-dac_read_search,-sys_admin", "CAP_SYS_ADMIN"),
-        ("mount -o bind,ro /etc /etc;", "cannot write to /etc/systemd/system"),
-        ("mount -t tmpfs -o size=4k none /var/lib;", "No space left"),
-        ("mount -o remount,bind,ro /run;", "cannot create /run/secrets"),
+    let option = |line| format!("echo KEYHOLE_NODE_RUN_{line} > /etc/default/keyhole");
+    let join = "keyhole cluster join 127.0.0.1:7070";
+    for (obstacle, undo, said) in [
+        ("mount --bind /etc/hostname /dev/fuse", "umount /dev/fuse", "modprobe fuse"),
         (
-            "mount -t tmpfs none /etc/default; echo KEYHOLE_NODE_RUN_LOG_LEVEL=a=b > /etc/default/keyhole;",
-            "is not a level",
+            "mount -o bind,ro /sys/fs/cgroup /sys/fs/cgroup",
+            "umount -l /sys/fs/cgroup",
+            "mount it read-write",
         ),
-        ("mount --mkdir -t tmpfs none /run/secrets;", "already a mount point"),
-        ("touch /run/secrets/other;", "KEYHOLE_NODE_RUN_MOUNT in /etc/default/keyhole"),
+        ("mount -o bind,ro /etc /etc", "umount -l /etc", "cannot write to /etc/systemd/system"),
+        ("mount -t tmpfs -o size=4k none /var/lib", "umount /var/lib", "No space left"),
+        (&option("MOUNT=/sys/secrets"), "rm /etc/default/keyhole", "cannot create /sys/secrets"),
+        (&option("LOG_LEVEL=a=b"), "rm /etc/default/keyhole", "is not a level"),
+        (&option("OFFLINE_GRACE=soon"), "rm /etc/default/keyhole", "OFFLINE_GRACE: invalid value"),
         (
-            "mount -t tmpfs none /etc/default; echo KEYHOLE_NODE_RUN_OFFLINE_GRACE=soon > /etc/default/keyhole;",
-            "OFFLINE_GRACE: invalid value",
+            "mount --mkdir -t tmpfs none /run/secrets",
+            "umount /run/secrets",
+            "already a mount point",
         ),
-        ("systemctl mask -q keyhole-node;", "systemctl unmask keyhole-node"),
+        ("touch /run/secrets/other", "true", "KEYHOLE_NODE_RUN_MOUNT in /etc/default/keyhole"),
+        ("systemctl mask keyhole-node", "systemctl unmask keyhole-node", "unmask keyhole-node"),
     ] {
-        for command in ["keyhole cluster init", "keyhole cluster join 127.0.0.1:7070"] {
-            let refused = machine.run(&format!("unshare -m sh -c '{obstacle} {command}'"));
+        for command in ["keyhole cluster init", join] {
+            machine.ok(obstacle);
+            let refused = machine.run(command);
+            machine.ok(undo);
             assert!(refused.code == 1 && refused.stderr.contains(said), "{obstacle} {refused:?}");
+            assert!(!refused.stderr.contains("warning"), "{obstacle} {refused:?}");
             assert_eq!(machine.run(changes).stdout, before, "{obstacle} {command}");
         }
+    }
+
+    // These affect only the command, which goes on to ask for the token.
+    for (sandbox, said) in [
+        (r#"unshare -m sh -c 'umount /sys/fs/cgroup; "$@"' sh"#, "no cgroup v2 hierarchy"),
+        ("unshare --user --map-root-user --mount", "privileged LXC"),
+        ("setpriv --bounding-set=-dac_read_search,-sys_admin", "CAP_SYS_ADMIN"),
+    ] {
+        let warned = machine.run(&format!("{sandbox} {join}")).stderr;
+        assert!(warned.contains("may not start") && warned.contains(said), "{sandbox} {warned}");
     }
 
     let init = "keyhole cluster init --advertise one:7070";
@@ -310,11 +324,20 @@ fn init_and_join_change_nothing_if_the_node_cannot_start() {
     assert!(refused.stderr.contains("cannot write to /etc/default/keyhole"), "{refused:?}");
 
     // The command cannot know that a drop-in avoids the occupied directory.
-    machine.ok("systemctl unmask keyhole-node");
     machine.ok("printf '[Service]\\nEnvironment=KEYHOLE_NODE_RUN_MOUNT=/run/other\\n' | systemctl edit --stdin keyhole-node");
     machine.ok("systemd-run -q --socket-property=ListenStream=0.0.0.0:7070 true");
     let refused = machine.run(init);
     assert!(refused.stderr.contains("KEYHOLE_MANAGER_RUN_LISTEN in /etc/default"), "{refused:?}");
     machine.ok("echo KEYHOLE_MANAGER_RUN_LISTEN=0.0.0.0:7071 > /etc/default/keyhole");
     machine.ok("keyhole cluster init && findmnt /run/other");
+}
+
+#[test]
+#[ignore = "needs root"]
+fn a_sandboxed_unit_can_set_up_the_machine() {
+    let test_env = TestEnv::new();
+    let machine = Systemd::boot(&test_env, &[]);
+    let sandbox = "-p ProtectSystem=full -p ProtectControlGroups=yes";
+    machine.ok(&format!("systemd-run --wait --pipe {sandbox} keyhole cluster init"));
+    machine.ok("keyhole node status --wait");
 }

@@ -122,6 +122,16 @@ pub fn check_pod_namespaces() -> Result<(), RequirementError> {
     Ok(())
 }
 
+/// Whether this process has other mounts or capabilities than a unit without a sandbox gets.
+pub fn is_sandboxed() -> bool {
+    !is_shared_with_pid_1("mnt") || bounding_set(std::process::id()) != bounding_set(1)
+}
+
+fn bounding_set(pid: u32) -> Option<String> {
+    let status = processes::read_text(pid, "status").ok()?;
+    status.lines().find_map(|line| line.strip_prefix("CapBnd:")).map(str::to_owned)
+}
+
 fn is_shared_with_pid_1(kind: &str) -> bool {
     inode(processes::own_namespace(kind)) == inode(processes::open(1, &format!("ns/{kind}")))
 }

@@ -1,7 +1,7 @@
 //! Checks that this machine can run the daemons, before `cluster init` or `cluster join` changes anything.
 //!
-//! Invariant: a problem that an option of the node could solve is an error only if those options
-//! are known. Otherwise it is a warning.
+//! Invariant: a problem that the node may not have is only a warning. The node may get other options,
+//! and does not share this command's sandbox.
 
 use std::io::Write;
 use std::path::Path;
@@ -40,7 +40,7 @@ pub(super) fn check_node(
     let has_units = settings.variables().is_some();
     let checked = settings.node(options_file).and_then(|config| check_machine(&config, has_units));
     let Err(problem) = checked else { return Ok(()) };
-    if has_units && services::node_has_packaged_options()? {
+    if has_units && !requirements::is_sandboxed() && services::node_has_packaged_options()? {
         return Err(Failure::new(format!(
             "a node cannot start here, so nothing was changed: {problem}"
         )));
@@ -74,7 +74,8 @@ fn check_can_enable(unit: &str) -> Result<(), Failure> {
         "masked" | "masked-runtime" => Err(Failure::new(format!(
             "{unit} is masked, so nothing was changed; run 'systemctl unmask {unit}'"
         ))),
-        "disabled" => check_writable("/etc/systemd/system"),
+        // systemd writes the link, outside any sandbox.
+        "disabled" if !requirements::is_sandboxed() => check_writable("/etc/systemd/system"),
         _ => Ok(()),
     }
 }
