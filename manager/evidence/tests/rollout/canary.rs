@@ -3,7 +3,7 @@
 use std::time::Duration;
 
 use keyhole_domain::{HoldKind, Timestamp, Version};
-use keyhole_evidence::rollout::CanaryJudge;
+use keyhole_evidence::rollout::{CanaryJudge, CanaryVerdict};
 use keyhole_evidence::{NodeReport, Process, Reader, SecretReport, TaskReads};
 use keyhole_state::{Platform, Scope};
 
@@ -20,32 +20,45 @@ fn process(version: Version) -> Process {
     }
 }
 
-/// The verdict after these seconds. Unless `change` says otherwise, one process has had the version all
-/// that time.
-fn verdict(value: Value, seconds: u64, change: fn(&mut TaskReads)) -> String {
-    let mut world = World::new(Platform::Unit, "signal:HUP");
-    world.begin_canary(value);
-    world.wait(seconds);
-    let waited = Duration::from_secs(seconds);
+/// The verdict on the first replica. Unless `change` says otherwise, its main process holds what it has read.
+pub(crate) fn judge(
+    world: &World,
+    soak_seconds: u64,
+    change: fn(&mut TaskReads),
+) -> Option<CanaryVerdict> {
+    let stored = &world.state.secrets()[&secret()];
+    let version = world.canary_version()?;
     let canary = &world.apps[0];
-    let mut reads = TaskReads {
-        files: vec![Some(canary.version)],
-        is_checked: true,
-        readers: vec![Reader { process: process(canary.version), age: Some(waited) }],
-        ..Default::default()
-    };
+    let mut reads =
+        TaskReads { files: vec![Some(version)], is_checked: true, ..Default::default() };
+    if canary.is_running && canary.versions[0] == version {
+        let age = Some(world.now.since(canary.started_at));
+        reads.readers.push(Reader { process: process(version), age });
+    }
     change(&mut reads);
     let answer = SecretReport { tasks: [(canary.id.task, reads)].into(), ..Default::default() };
     let node = NodeReport { answers: [(secret(), answer)].into(), ..Default::default() };
-    let secrets = [(&world.state.secrets()[&secret()], [(canary.id.node, node)].into())];
+    let reports = if canary.is_offline { [].into() } else { [(canary.id.node, node)].into() };
     let scope = Scope::ALL;
-    let viewer = world.state.scoped_to(&scope);
-    let verdict = world.report(|report| {
-        let rollouts = &[report];
-        let soak_time = Duration::from_secs(30);
-        CanaryJudge { viewer, rollouts, soak_time, waited, has_check: false }.verdict(&secrets)
-    });
-    format!("{:?}", verdict.unwrap())
+    world.report(|report| {
+        let judge = CanaryJudge {
+            viewer: world.state.scoped_to(&scope),
+            rollouts: &[report],
+            soak_time: Duration::from_secs(soak_seconds),
+            waited: world.now.since(stored.versions.get(version).unwrap().created_at),
+            has_check: false,
+        };
+        judge.verdict(&[(stored, reports)])
+    })
+}
+
+/// The verdict this many seconds after the read.
+fn verdict(value: Value, seconds: u64, change: fn(&mut TaskReads)) -> String {
+    let mut world = World::new(Platform::Unit, "signal:HUP");
+    world.begin_canary(value);
+    world.reread(0);
+    world.wait(seconds);
+    format!("{:?}", judge(&world, 30, change).unwrap())
 }
 
 #[test]

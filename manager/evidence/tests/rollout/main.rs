@@ -7,6 +7,7 @@ mod first_run;
 mod health;
 mod notifications;
 mod pods;
+mod properties;
 mod world;
 
 use keyhole_domain::Version;
@@ -46,7 +47,7 @@ proptest! {
         steps in prop::collection::vec((step(), 0..20u64), 1..9),
         is_unit in any::<bool>(),
         has_restart_policy in any::<bool>(),
-        (level, on_rotate) in prop::sample::select(&[(3, "restart"), (4, "restart"), (4, "reload")][..]),
+        (level, on_rotate) in prop::sample::select(&[(3, "restart"), (4, "restart"), (4, "reload"), (5, "restart"), (5, "reload")][..]),
     ) {
         let mut world = World::at_level(level, if is_unit { Platform::Unit } else { Platform::Supervised }, on_rotate);
         world.has_restart_policy = has_restart_policy || !is_unit;
@@ -70,7 +71,7 @@ proptest! {
                 prop_assert!(world.serving().len() == 3 || !world.problems().is_empty() || is_reloading);
                 if world.phase() == Some(Phase::Healthy) && world.apps.iter().all(|app| !app.is_offline) {
                     prop_assert_eq!(world.serving(), [world.current(); 3]);
-                    prop_assert_eq!(world.value(world.current()), Value::Good);
+                    prop_assert_eq!(world.value(0, world.current()), Value::Good);
                 }
             }
         }

@@ -60,7 +60,7 @@ fn another_replica_goes_first_if_somebody_stops_the_first() {
     let mut world = World::new(Platform::Unit, "reload");
     world.rotate(Value::Good);
     world.wait(3);
-    let first = world.apps.iter().position(|app| app.version == world.current()).unwrap();
+    let first = world.apps.iter().position(|app| app.versions[0] == world.current()).unwrap();
     world.stop(first, ExitStatus::Stopped);
     world.wait(3);
     assert_eq!(world.orders.len(), 2);
@@ -85,7 +85,7 @@ fn stopping_the_failed_replica_during_a_retry_does_not_pass_the_value_on() {
     world.wait(20);
     world.roll_back(world.current());
     world.wait(3);
-    let failed = world.apps.iter().position(|app| app.version == world.current()).unwrap();
+    let failed = world.apps.iter().position(|app| app.versions[0] == world.current()).unwrap();
     world.stop(failed, ExitStatus::Stopped);
     world.wait(60);
     assert_eq!(world.min_serving, 2);
@@ -97,7 +97,7 @@ fn a_rollback_is_not_blamed_for_the_last_round_of_a_crash_loop() {
     world.has_restart_policy = true;
     world.rotate(Value::ExitsAfter(3));
     world.wait(7);
-    let failed = world.apps.iter().position(|app| app.version == world.current()).unwrap();
+    let failed = world.apps.iter().position(|app| app.versions[0] == world.current()).unwrap();
     world.roll_back(Version::FIRST);
     world.exit_after_signal(failed, ExitStatus::Code(3));
     world.wait(10);

@@ -1,19 +1,24 @@
 //! Three simulated replicas on three nodes, and a leader that polls them every second.
 
-use std::time::Duration;
+mod machines;
 
 use keyhole_domain::{
-    FileMode, Labels, NodeId, OnRotate, SecretId, ServiceId, TaskId, Timestamp, ValueKey, Version,
+    FileMode, Labels, NodeId, OnRotate, Revision, SecretId, ServiceId, Timestamp, ValueKey, Version,
 };
 use keyhole_evidence::rollout::{
-    Exit, ExitStatus, FailedRestart, Health, Observation, Phase, Receipt, Replica, ReplicaState,
-    Report, WorkerFailures, replica_statuses,
+    Exit, FailedRestart, Phase, Receipt, ReplicaState, Report, replica_statuses,
 };
 use keyhole_state::problems::{Problem, ProblemKind};
 use keyhole_state::*;
 
+pub(crate) use machines::App;
+
 const SECOND: u64 = 1_000_000_000;
-const START_SECONDS: u64 = 2;
+/// Most tests change only the first secret.
+const SECRET_NAMES: [&str; 2] = ["pw", "token"];
+
+/// A version of each secret.
+pub(crate) type Versions = [Version; 2];
 
 /// What the application does with a value.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -23,18 +28,6 @@ pub(crate) enum Value {
     NeverHealthy,
     /// The main process stays healthy, while a worker fails every second.
     WorkersFail,
-}
-
-#[derive(Debug)]
-pub(crate) struct App {
-    pub(crate) id: ReplicaRef,
-    pub(crate) version: Version,
-    pub(crate) receipt: Receipt,
-    started_at: Timestamp,
-    pub(crate) is_running: bool,
-    pub(crate) is_offline: bool,
-    /// Since when its platform has not answered.
-    pub(crate) unknown_since: Option<Timestamp>,
 }
 
 pub(crate) struct World {
@@ -61,12 +54,20 @@ pub(crate) struct World {
     pub(crate) failing_since: Option<Timestamp>,
     /// After this many failures, no further worker is started.
     pub(crate) max_failures: u64,
-    values: Vec<Value>,
+    /// The change that counts as a `rotate --now`, which only a rotator could make.
+    pub(crate) urgent_change: Option<Revision>,
+    /// By secret and version.
+    values: [Vec<Value>; 2],
+    started_tasks: u128,
     platform: Platform,
 }
 
 pub(crate) fn secret() -> SecretId {
-    SecretId::from_entropy([1; 16])
+    secret_id(0)
+}
+
+pub(crate) fn secret_id(number: usize) -> SecretId {
+    SecretId::from_entropy([number as u8 + 1; 16])
 }
 
 fn service() -> ServiceId {
@@ -79,7 +80,7 @@ fn sealed() -> SealedValue {
 
 impl World {
     pub(crate) fn new(platform: Platform, on_rotate: &str) -> Self {
-        Self::at_level(4, platform, on_rotate)
+        Self::at_level(5, platform, on_rotate)
     }
 
     pub(crate) fn at_level(level: u32, platform: Platform, on_rotate: &str) -> Self {
@@ -98,30 +99,35 @@ impl World {
             first_read_after: 0,
             failing_since: None,
             max_failures: u64::MAX,
-            values: vec![Value::Good],
+            urgent_change: None,
+            values: [vec![Value::Good], vec![Value::Good]],
+            started_tasks: 0,
             platform,
         };
         world.run(Command::Init(Box::new(fixture::init_cluster())));
         world.run(Command::RaiseLevel { level, members: [1].into() });
-        world.run(Command::CreateSecret {
-            id: secret(),
-            name: "pw".parse().unwrap(),
-            labels: Labels::default(),
-            value: sealed(),
-        });
-        let grant = GrantRequest {
-            secret: secret(),
-            target: "pw".parse().unwrap(),
-            uid: 0,
-            gid: 0,
-            mode: FileMode::DEFAULT,
-            pinned: None,
-            reads: Default::default(),
-            window: keyhole_domain::Window::OFF,
-        };
+        let mut grants = Vec::new();
+        for (number, name) in SECRET_NAMES.iter().enumerate() {
+            world.run(Command::CreateSecret {
+                id: secret_id(number),
+                name: name.parse().unwrap(),
+                labels: Labels::default(),
+                value: sealed(),
+            });
+            grants.push(GrantRequest {
+                secret: secret_id(number),
+                target: name.parse().unwrap(),
+                uid: 0,
+                gid: 0,
+                mode: FileMode::DEFAULT,
+                pinned: None,
+                reads: Default::default(),
+                window: keyhole_domain::Window::OFF,
+            });
+        }
         let label = (on_rotate != "none").then(|| (OnRotate::LABEL.into(), on_rotate.into()));
         let labels = Labels::new(label.into_iter().collect()).unwrap();
-        let spec = ServiceRequest { labels, grants: vec![grant], ..Default::default() };
+        let spec = ServiceRequest { labels, grants, ..Default::default() };
         world.run(Command::CreateService { id: service(), name: "web".parse().unwrap(), spec });
         for number in 1..=3 {
             let node = NodeId::from_entropy([number; 16]);
@@ -131,8 +137,7 @@ impl World {
                 machine: String::new(),
             });
             world.run(Command::NoteLevel { node, level });
-            let app = world.start(node);
-            world.apps.push(app);
+            world.add_machine(node);
         }
         world.now.0 += 3600 * SECOND;
         world
@@ -154,18 +159,57 @@ impl World {
         self.state.secrets()[&secret()].current
     }
 
-    pub(crate) fn value(&self, version: Version) -> Value {
-        self.values[version.get() as usize - 1]
+    pub(crate) fn current_versions(&self) -> Versions {
+        [0, 1].map(|number| self.state.secrets()[&secret_id(number)].current)
+    }
+
+    pub(crate) fn value(&self, secret: usize, version: Version) -> Value {
+        self.values[secret][version.get() as usize - 1]
+    }
+
+    /// What the application does with both secrets.
+    pub(crate) fn effect(&self, versions: Versions) -> Value {
+        match self.value(0, versions[0]) {
+            Value::Good => self.value(1, versions[1]),
+            bad => bad,
+        }
+    }
+
+    fn next_version(&mut self, secret: usize, value: Value) -> Vec<RotateItem> {
+        self.values[secret].push(value);
+        let id = secret_id(secret);
+        vec![RotateItem { id, version: self.state.secrets()[&id].last.next(), value: sealed() }]
     }
 
     pub(crate) fn rotate(&mut self, value: Value) {
-        self.values.push(value);
-        let items = vec![RotateItem {
-            id: secret(),
-            version: self.state.secrets()[&secret()].last.next(),
-            value: sealed(),
-        }];
+        self.rotate_secret(0, value);
+    }
+
+    pub(crate) fn rotate_secret(&mut self, secret: usize, value: Value) {
+        let items = self.next_version(secret, value);
         self.run(Command::RotateSecrets { items, results: Vec::new(), mismatches: Vec::new() });
+    }
+
+    /// Gives a new version to the first replica alone.
+    pub(crate) fn begin_canary(&mut self, value: Value) {
+        let items = self.next_version(0, value);
+        let tasks = [self.apps[0].id.task].into();
+        self.run(Command::BeginTrial { items, results: Vec::new(), tasks, mismatches: Vec::new() });
+    }
+
+    pub(crate) fn canary_version(&self) -> Option<Version> {
+        self.state.secrets()[&secret()].canary.as_ref().map(|canary| canary.version)
+    }
+
+    pub(crate) fn end_canary(&mut self, has_passed: bool) {
+        if let Some(version) = self.canary_version() {
+            self.run(Command::EndTrial {
+                id: secret(),
+                version,
+                has_passed,
+                reason: String::new(),
+            });
+        }
     }
 
     pub(crate) fn roll_back(&mut self, version: Version) {
@@ -188,107 +232,11 @@ impl World {
         });
     }
 
-    fn start(&mut self, node: NodeId) -> App {
-        let task = TaskId::from_entropy(u128::from(self.state.index()).to_be_bytes());
-        self.run(Command::ClaimTask {
-            id: task,
-            service: service(),
-            node,
-            cgroup: String::new(),
-            pod: None,
-            is_running: false,
-            succeeds: None,
-        });
-        let name = if self.platform == Platform::Unit {
-            "web.service".to_owned()
-        } else {
-            task.to_string()
-        };
-        let id = ReplicaRef {
-            node,
-            task,
-            name,
-            run: task.to_string(),
-            platform: self.platform,
-            owner: None,
-        };
-        App {
-            id,
-            version: self.current(),
-            receipt: self.receipt(),
-            started_at: self.now,
-            is_running: true,
-            is_offline: false,
-            unknown_since: None,
-        }
-    }
-
     pub(crate) fn receipt(&self) -> Receipt {
         Receipt { revision: self.state.revision(), at: self.now }
     }
 
-    pub(crate) fn restart(&mut self, number: usize) {
-        let node = self.apps[number].id.node;
-        self.stop(number, ExitStatus::Stopped);
-        for exit in self.exits.iter_mut().filter(|exit| exit.id.node == node) {
-            exit.can_start = false;
-        }
-        self.apps[number] = self.start(node);
-    }
-
-    pub(crate) fn stop(&mut self, number: usize, status: ExitStatus) {
-        let app = &mut self.apps[number];
-        if std::mem::take(&mut app.is_running) {
-            let App { ref id, receipt, started_at, .. } = *app;
-            let end = Command::EndTask { id: id.task, node: id.node, reason: String::new() };
-            self.exits.push(Exit {
-                id: id.clone(),
-                started_at,
-                at: self.now,
-                status,
-                receipt,
-                is_restarted: self.has_restart_policy,
-                can_start: true,
-                is_removed: false,
-                active_with: None,
-            });
-            self.run(end);
-        }
-    }
-
-    /// A replica has started with the first version while its node was offline, and is claimed only
-    /// now.
-    pub(crate) fn claim_late(&mut self, number: usize) {
-        self.apps[number].version = Version::FIRST;
-        let ReplicaRef { task: id, node, .. } = self.apps[number].id;
-        self.run(Command::ClaimTask {
-            id,
-            service: service(),
-            node,
-            cgroup: String::new(),
-            pod: None,
-            is_running: true,
-            succeeds: None,
-        });
-    }
-
-    /// A replica is notified of the current version, and exits.
-    pub(crate) fn exit_after_signal(&mut self, number: usize, status: ExitStatus) {
-        self.stop(number, status);
-        self.exits.last_mut().unwrap().receipt = self.receipt();
-    }
-
-    fn serves(&self, app: &App) -> bool {
-        app.is_running
-            && ![Value::NeverHealthy, Value::WorkersFail].contains(&self.value(app.version))
-            && self.now.0 >= app.started_at.0 + START_SECONDS * SECOND
-    }
-
-    pub(crate) fn serving(&self) -> Vec<Version> {
-        self.apps.iter().filter(|app| self.serves(app)).map(|app| app.version).collect()
-    }
-
-    fn reloads(&self) -> bool {
+    pub(crate) fn reloads(&self) -> bool {
         self.state.services()[&service()].spec.on_rotate() == Some(OnRotate::Reload)
     }
 
@@ -296,103 +244,19 @@ impl World {
         self.state.rollouts().get(&service())
     }
 
-    /// Starts a replica, whose node then reports its read.
-    pub(crate) fn start_late(&mut self, number: usize) {
-        self.restart(number);
-        let node = self.apps[number].id.node;
-        let value = ValueKey { secret: secret(), version: self.current() };
-        if self.state.awaits_read(node, &self.state.services()[&service()], value) {
-            self.run(Command::WakeRollouts { node, services: vec![service()], read_at: self.now });
-        }
-    }
-
-    /// Gives the second version to the first replica alone.
-    pub(crate) fn begin_canary(&mut self, value: Value) {
-        self.values.push(value);
-        let version = Version::FIRST.next();
-        let items = vec![RotateItem { id: secret(), version, value: sealed() }];
-        let tasks = [self.apps[0].id.task].into();
-        self.run(Command::BeginTrial { items, results: Vec::new(), tasks, mismatches: Vec::new() });
-        self.reload(0, version);
-    }
-
-    fn reload(&mut self, number: usize, version: Version) {
-        self.apps[number].version = version;
-        self.apps[number].receipt = self.receipt();
-    }
-
-    pub(crate) fn observe(&self) -> Observation {
-        let mut observed = Observation { now: self.now, ..Default::default() };
-        observed.failed_restarts.clone_from(&self.failed_restarts);
-        observed.failing_since.extend(self.failing_since.map(|since| ("worker".to_owned(), since)));
-        for app in &self.apps {
-            if app.is_offline {
-                observed.offline.insert(app.id.node);
-                continue;
-            }
-            observed
-                .exits
-                .extend(self.exits.iter().filter(|exit| exit.id.node == app.id.node).cloned());
-            let has_failing_workers = self.value(app.version) == Value::WorkersFail;
-            let age = self.now.since(app.receipt.at).as_secs();
-            let (health, since) = if self.serves(app) || has_failing_workers {
-                (Health::Healthy, Timestamp(app.started_at.0 + START_SECONDS * SECOND))
-            } else {
-                (Health::Starting, app.receipt.at)
-            };
-            if app.is_running {
-                let mut replica = Replica {
-                    id: app.id.clone(),
-                    started_at: app.started_at,
-                    observed_at: self.now,
-                    health,
-                    health_since: since.max(self.history_lost_at),
-                    detail: None,
-                    receipt: app.receipt,
-                    is_outdated: app.version != self.current(),
-                    has_read: app.version == self.current() && age >= self.reads_after,
-                    first_read_after: Some(Duration::from_secs(self.first_read_after)),
-                    is_checked: false,
-                    awaits_notification: self.reloads() && app.version != self.current(),
-                    refusal: None,
-                    worker_failures: Vec::new(),
-                };
-                if has_failing_workers {
-                    let count = age.min(self.max_failures);
-                    replica.worker_failures.push(WorkerFailures {
-                        program: "worker".to_owned(),
-                        count: count.try_into().unwrap(),
-                        first_at: app.receipt.at,
-                        last_at: Timestamp(app.receipt.at.0 + count * SECOND),
-                        status: ExitStatus::Code(1),
-                    });
-                }
-                if let Some(since) = app.unknown_since {
-                    replica.health = Health::Unknown;
-                    replica.health_since = since;
-                    replica.detail = Some("no answer".to_owned());
-                }
-                observed.replicas.push(replica);
-            }
-        }
-        if let Some(receipt) = self.failed_check {
-            for replica in observed.replicas.iter_mut().filter(|replica| replica.is_outdated) {
-                replica.health = Health::Unhealthy;
-                replica.health_since = receipt.at;
-                replica.receipt = receipt;
-            }
-        }
-        observed
-    }
-
     pub(crate) fn report<T>(&self, show: impl FnOnce(Report<'_>) -> T) -> Option<T> {
-        let rollout = self.state.rollouts().get(&service())?;
+        let mut rollout = self.rollout()?.clone();
+        rollout.change.is_urgent = self.is_urgent();
         Some(show(Report::new(
             self.state.scoped_to(&Scope::ALL),
             &self.state.services()[&service()],
-            rollout,
+            &rollout,
             &self.observe(),
         )))
+    }
+
+    pub(crate) fn is_urgent(&self) -> bool {
+        self.rollout().is_some_and(|rollout| self.urgent_change == Some(rollout.change.revision))
     }
 
     pub(crate) fn phase(&self) -> Option<Phase> {
@@ -427,7 +291,7 @@ impl World {
                 self.step_node(number);
             }
             self.min_serving = self.min_serving.min(self.serving().len());
-            if self.apps.iter().any(|app| self.value(app.version) == Value::WorkersFail) {
+            if self.apps.iter().any(|app| self.effect(app.versions) == Value::WorkersFail) {
                 self.failing_since.get_or_insert(self.now);
             }
             if self.rollout().is_some_and(|rollout| rollout.progress.is_dormant) {
@@ -439,41 +303,6 @@ impl World {
             self.run(Command::UpdateRollouts {
                 updates: vec![RolloutUpdate { service: service(), expected, progress }],
             });
-        }
-    }
-
-    fn restart_order(&self, app: &App) -> Option<(String, u64)> {
-        let rollout = self.state.rollouts().get(&service())?;
-        if rollout.progress.pause.is_some() {
-            return None;
-        }
-        let replica = rollout.ordered_restarts().find(|replica| {
-            replica.run == app.id.run
-                || !app.is_running && replica.node == app.id.node && replica.name == app.id.name
-        })?;
-        Some((replica.run.clone(), rollout.change.revision.index))
-    }
-
-    fn step_node(&mut self, number: usize) {
-        let app = &self.apps[number];
-        if app.is_offline {
-            return;
-        }
-        if let Some(order) = self.restart_order(app)
-            && !self.orders.contains(&order)
-        {
-            self.orders.push(order);
-            if !self.reloads() || !self.apps[number].is_running {
-                self.restart(number);
-            } else if self.apps[number].version != self.current() {
-                self.reload(number, self.current());
-            }
-        } else if !app.is_running && self.has_restart_policy {
-            self.restart(number);
-        } else if let Value::ExitsAfter(seconds) = self.value(app.version)
-            && self.now.0 >= app.receipt.at.0 + seconds * SECOND
-        {
-            self.stop(number, ExitStatus::Code(1));
         }
     }
 }

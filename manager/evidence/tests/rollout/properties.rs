@@ -1,0 +1,246 @@
+//! Random commands and disturbances. `PROPTEST_CASES` sets the number of seeds.
+
+use keyhole_domain::Version;
+use keyhole_evidence::rollout::{CanaryVerdict, Health, Phase};
+use keyhole_state::Platform;
+use proptest::prelude::*;
+
+use crate::canary;
+use crate::world::{App, Value, World};
+
+/// Every bad value shows within this time.
+const MONITOR_SECONDS: u64 = 7;
+
+/// The numbers are those of secrets and machines.
+#[derive(Debug, Clone, Copy)]
+enum Event {
+    Rotate(usize, Value),
+    RotateNow(usize, Value),
+    Canary(Value),
+    RollBack,
+    Retry,
+    UpdateService,
+    Reread(usize),
+    RestartByHand(usize),
+    SlowReports { machine: usize, seconds: u64 },
+    Disconnect(usize),
+    CutPower(usize),
+    Reconnect,
+}
+
+#[derive(Debug, Clone)]
+struct Scenario {
+    level: u32,
+    platform: Platform,
+    on_rotate: &'static str,
+    has_restart_policy: bool,
+    /// Each with the seconds until the next.
+    events: Vec<(Event, u64)>,
+}
+
+fn value() -> impl Strategy<Value = Value> {
+    prop_oneof![
+        2 => Just(Value::Good),
+        1 => Just(Value::NeverHealthy),
+        2 => (0..6u64).prop_map(Value::ExitsAfter),
+    ]
+}
+
+fn event() -> impl Strategy<Value = Event> {
+    prop_oneof![
+        5 => (0..2usize, value()).prop_map(|(secret, value)| Event::Rotate(secret, value)),
+        1 => (0..2usize, value()).prop_map(|(secret, value)| Event::RotateNow(secret, value)),
+        2 => value().prop_map(Event::Canary),
+        1 => Just(Event::RollBack),
+        1 => Just(Event::Retry),
+        1 => Just(Event::UpdateService),
+        1 => (0..3usize).prop_map(Event::Reread),
+        1 => (0..3usize).prop_map(Event::RestartByHand),
+        1 => (0..3usize, 2..6u64).prop_map(|(machine, seconds)| Event::SlowReports { machine, seconds }),
+        1 => (0..3usize).prop_map(Event::Disconnect),
+        1 => (0..3usize).prop_map(Event::CutPower),
+        1 => Just(Event::Reconnect),
+    ]
+}
+
+prop_compose! {
+    fn scenario()(
+        level in 4..=5u32,
+        platform in prop::sample::select(&[Platform::Unit, Platform::Supervised][..]),
+        on_rotate in prop::sample::select(&["restart", "reload"][..]),
+        has_restart_policy in any::<bool>(),
+        events in prop::collection::vec((event(), prop_oneof![15 => 0..20u64, 1 => 290..700u64]), 1..9),
+    ) -> Scenario {
+        Scenario { level, platform, on_rotate, has_restart_policy, events }
+    }
+}
+
+impl Scenario {
+    /// Calls `check` after each second. Ends with good values, and without disturbances.
+    fn play(&self, mut check: impl FnMut(&World)) -> World {
+        let mut world = World::at_level(self.level, self.platform, self.on_rotate);
+        world.has_restart_policy = self.has_restart_policy || self.platform != Platform::Unit;
+        world.update(|spec| spec.update.monitor_millis = Some(MONITOR_SECONDS * 1000));
+        for &(event, seconds) in &self.events {
+            apply(event, &mut world);
+            wait(&mut world, seconds, &mut check);
+        }
+
+        world.end_canary(false);
+        for (secret, version) in world.current_versions().into_iter().enumerate() {
+            if world.value(secret, version) != Value::Good {
+                world.rotate_secret(secret, Value::Good);
+            }
+        }
+        world.reconnect();
+        world.apps.iter_mut().for_each(|app| app.survey_seconds = 0);
+        wait(&mut world, 130, &mut check);
+        world
+    }
+}
+
+fn apply(event: Event, world: &mut World) {
+    match event {
+        Event::Rotate(secret, value) => world.rotate_secret(secret, value),
+        Event::RotateNow(secret, value) => {
+            world.rotate_secret(secret, value);
+            world.urgent_change = Some(world.state.revision());
+        }
+        Event::Canary(value) => {
+            if world.apps[0].is_running && !world.apps[0].is_offline {
+                world.begin_canary(value);
+            }
+        }
+        Event::RollBack => world.roll_back(Version::FIRST),
+        Event::Retry => world.roll_back(world.current()),
+        Event::UpdateService => world.update(|spec| spec.grants[0].uid += 1),
+        Event::Reread(machine) => world.reread(machine),
+        Event::RestartByHand(machine) => {
+            if world.apps[machine].is_running {
+                world.restart(machine);
+            }
+        }
+        Event::SlowReports { machine, seconds } => world.apps[machine].survey_seconds = seconds,
+        Event::Disconnect(machine) => world.apps[machine].is_offline = true,
+        Event::CutPower(machine) => world.cut_power(machine),
+        Event::Reconnect => world.reconnect(),
+    }
+}
+
+/// Meanwhile, the command of a canary acts on its verdict.
+fn wait(world: &mut World, seconds: u64, check: &mut impl FnMut(&World)) {
+    for _ in 0..seconds {
+        world.wait(1);
+        check(world);
+        match canary_verdict(world) {
+            Some(CanaryVerdict::Passed(_)) => world.end_canary(true),
+            Some(CanaryVerdict::Failed(_)) => world.end_canary(false),
+            Some(CanaryVerdict::Pending(_)) | None => {}
+        }
+    }
+}
+
+fn canary_verdict(world: &World) -> Option<CanaryVerdict> {
+    canary::judge(world, MONITOR_SECONDS, |_| {})
+}
+
+fn works(world: &World, app: &App) -> bool {
+    world.serves(app) && world.effect(app.versions) == Value::Good
+}
+
+/// Checks G38 by what the applications do, and not by what the leader has recorded.
+#[derive(Default)]
+struct Pacing {
+    /// For each machine: the run that was ordered to restart or reload, until the replica works again.
+    hit: [Option<String>; 3],
+    /// The runs and changes of the orders so far.
+    seen: Vec<(String, u64)>,
+}
+
+impl Pacing {
+    fn check(&mut self, world: &World) {
+        let Some(rollout) = world.rollout() else { return };
+        let is_ordered = |app: &App| rollout.ordered_restarts().any(|target| *target == app.id);
+        for (app, hit) in world.apps.iter().zip(&mut self.hit) {
+            if works(world, app) && (!is_ordered(app) || app.versions == world.files(app).0) {
+                *hit = None;
+            }
+        }
+        let observed = world.observe();
+        for (machine, app) in world.apps.iter().enumerate() {
+            let order = (
+                app.id.run.clone(),
+                if world.reloads() { rollout.change.revision.index } else { 0 },
+            );
+            if !is_ordered(app) || self.seen.contains(&order) {
+                continue;
+            }
+            self.seen.push(order);
+            let is_harmless = world.reloads() && world.effect(world.files(app).0) == Value::Good;
+            if is_harmless {
+                continue;
+            }
+            let was_healthy = works(world, app)
+                && observed
+                    .replicas
+                    .iter()
+                    .any(|replica| replica.id == app.id && replica.health == Health::Healthy);
+            self.hit[machine] = Some(app.id.run.clone());
+            let hits = self.hit.iter().flatten().count();
+            assert!(hits == 1 || !was_healthy || world.is_urgent(), "{machine}: {:?}", self.hit);
+        }
+    }
+}
+
+// The judge violates the properties that are marked `should_panic`.
+proptest! {
+    #![proptest_config(ProptestConfig { cases: 10_000, max_shrink_iters: 0, failure_persistence: None, ..ProptestConfig::default() })]
+
+    #[test]
+    #[should_panic(expected = "Test failed")]
+    fn a_working_replica_is_put_at_risk_only_when_the_previous_one_works(scenario in scenario()) {
+        let mut pacing = Pacing::default();
+        scenario.play(|world| pacing.check(world));
+    }
+
+    #[test]
+    #[should_panic(expected = "Test failed")]
+    fn success_means_that_all_replicas_work_with_their_files(scenario in scenario()) {
+        scenario.play(|world| {
+            let is_prompt = world.apps.iter().all(|app| !app.is_offline && app.survey_seconds == 0);
+            if is_prompt && world.phase() == Some(Phase::Healthy) {
+                assert!(world.apps.iter().all(|app| works(world, app) && app.versions == world.files(app).0));
+            }
+        });
+    }
+
+    #[test]
+    #[should_panic(expected = "Test failed")]
+    fn only_a_good_canary_passes(scenario in scenario()) {
+        scenario.play(|world| {
+            if let Some(CanaryVerdict::Passed(_)) = canary_verdict(world) {
+                assert_eq!(world.value(0, world.canary_version().unwrap()), Value::Good);
+            }
+        });
+    }
+
+    #[test]
+    #[should_panic(expected = "Test failed")]
+    fn only_a_bad_value_fails(scenario in scenario()) {
+        scenario.play(|world| {
+            let is_good = world.effect(world.current_versions()) == Value::Good
+                && world.canary_version().is_none_or(|version| world.value(0, version) == Value::Good);
+            assert!(!is_good || !matches!(world.phase(), Some(Phase::Failed(_))), "{:?}", world.phase());
+        });
+    }
+
+    #[test]
+    #[should_panic(expected = "Test failed")]
+    fn a_good_value_finishes_by_itself_once_the_disturbances_end(scenario in scenario()) {
+        let world = scenario.play(|_| {});
+        for app in &world.apps {
+            prop_assert!(world.serves(app) && app.versions == world.current_versions(), "{:?}", world.phase());
+        }
+        prop_assert_eq!(world.problems(), []);
+    }
+}
