@@ -88,12 +88,6 @@ pub const EXPIRY_FIELDS: u32 = 4;
 pub const ROTATOR_MISMATCHES: u32 = 4;
 /// The leader also paces signals and reloads.
 pub const PACED_NOTIFICATIONS: u32 = 4;
-/// A rollout lasts until its service has run with the change, and knows how soon a replica reads.
-pub const FIRST_RUNS: u32 = 4;
-/// A rollout remembers that its service was down before the change.
-pub const EARLIER_OUTAGES: u32 = 4;
-/// A rollout knows the workloads to which its pods belong.
-pub const POD_OWNERS: u32 = 4;
 /// An application has to prove once that it follows the rotations of its login.
 pub const LOGIN_PROOFS: u32 = 4;
 /// The state records that a node was stopped.

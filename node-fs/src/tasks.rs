@@ -4,6 +4,5 @@
 pub mod control;
 pub mod credentials;
 pub mod csi;
-pub mod reload;
 pub mod servers;
 pub mod volumes;

@@ -235,7 +235,8 @@ fn serve(config_fd: RawFd, mounter: MounterCommand) -> Result<(), WorkerError> {
 
     // Assemble task control, metrics and the cleanup at shutdown.
     let pinger = (!session.resends()).then(|| mounter.clone());
-    let reloader = tracking.reloader(root.clone());
+    let notifier = tracking.notifier.clone();
+    let updater = view.handle.clone();
     let tasks = TaskControl::new(root, cgroups, view.handle, agent_handle, mounter, containers);
     let worker_starts = view.worker_starts;
     let report = WorkerReport {
@@ -260,8 +261,17 @@ fn serve(config_fd: RawFd, mounter: MounterCommand) -> Result<(), WorkerError> {
     let info = NodeInfo { membership, mount: config.mount.clone(), worker_starts };
     let WorkerInheritance { listener: control, credentials, plugins, .. } = inherited;
     let sockets = ListeningSockets { control, credentials, plugins };
-    let components =
-        AsyncComponents { agent, renewal, tasks, reloader, info, sockets, config, cleanup };
+    let components = AsyncComponents {
+        agent,
+        renewal,
+        tasks,
+        notifier,
+        updater,
+        info,
+        sockets,
+        config,
+        cleanup,
+    };
     runtime
         .block_on(async { components.start() })
         .map_err(system_error("start the thread for reloads"))?;

@@ -96,16 +96,37 @@ fn restarts_are_suspended_until_every_manager_is_upgraded() {
     assert!(refused.contains("(127.0.0.1:7072) is unreachable"), "{refused}");
 
     let output = cluster.keyhole_with(["secret", "rotate", "pw", "-"], b"two");
-    let warning = "jobs: restarts are suspended, because the cluster is below level 3";
+    let warning = "jobs: restarts are suspended, because the cluster is below level 4";
     assert!(output.code == 0 && output.stderr.contains(warning), "{output:?}");
     let refused = cluster.refused_with(["secret", "rotate", "--wait=read", "pw", "-"], b"three");
     assert!(refused.contains("its outcome is unknown") && refused.contains("jobs"), "{refused}");
     let refused = cluster.refused_with(["secret", "rotate", "--canary", "pw", "-"], b"four");
-    assert!(refused.contains("needs cluster level 3"), "{refused}");
+    assert!(refused.contains("needs cluster level 4"), "{refused}");
     assert_eq!(cluster.ok(["secret", "status", "pw", "--format", "{{.State}}"]), "outdated\n");
 
     remove_absent_manager(cluster);
     job.wait();
+}
+
+#[test]
+#[ignore = "needs root"]
+fn a_suspended_signal_is_reported_and_sent_after_the_raise() {
+    let cluster = old_cluster("absent-manager");
+    cluster.ok(["service", "create", "jobs", "--secret", "pw", "--on-rotate", "signal:HUP"]);
+    let machine = Machine { node: cluster.node(), cluster };
+    let cluster = &machine.cluster;
+    let mut job = crate::readers::job(
+        &machine,
+        "trap 'read x <pw; echo got $x' HUP; read x <pw; echo ready; while :; do sleep 0.05; done",
+    );
+    let output = cluster.keyhole_with(["secret", "rotate", "--wait", "pw", "-"], b"two\n");
+    let warning = "jobs: reloads are suspended, because the cluster is below level 4";
+    assert!(output.code == 0 && output.stderr.contains(warning), "{output:?}");
+    assert!(problems(cluster).contains("reloads and restarts are suspended"));
+    assert_eq!(cluster.ok(["secret", "status", "pw", "--format", "{{.State}}"]), "outdated\n");
+
+    remove_absent_manager(cluster);
+    job.wait_for_word("two");
 }
 
 #[test]

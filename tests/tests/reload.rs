@@ -85,33 +85,6 @@ fn a_program_is_notified_once_per_version_across_restarts() {
     wait_for_lines(&app, &lines);
 }
 
-/// Logs each notification, and reads the secret a little later. It logs the read before opening the
-/// file, because the open may already trigger the next program's notification.
-const SLOW: &str = r#"trap 'echo told >> "$1"; sleep 0.3; echo reads >> "$1"; read x < "$0"; echo "$x" >> "$1"' HUP
-read x < "$0"; echo ready; while :; do sleep 0.02; done"#;
-
-#[test]
-#[ignore = "needs root"]
-fn below_level_4_a_node_notifies_its_programs_one_at_a_time() {
-    let cluster = crate::levels::old_cluster("absent-manager");
-    let machine = Machine { node: cluster.node(), cluster };
-    machine.cluster.ok(["service", "create", "app", "--secret", "pw", "--on-rotate=signal:HUP"]);
-    let log = machine.node.test_env().dir().join("log");
-    let start = |name: &str| {
-        let mut command = machine.node.command(["run", "--service", "app", "--", "sh", "-c", SLOW]);
-        command.arg(machine.node.path("pw")).arg(&log);
-        let mut app = Daemon::start(machine.node.test_env(), name, command);
-        app.wait_for_word("ready");
-        app
-    };
-    let _apps = ["a", "b", "c"].map(start);
-    machine.rotate("pw", "two\n");
-    let text = || std::fs::read_to_string(&log).unwrap_or_default();
-    machine.wait_until("all to have read it", || text().matches("two").count() == 3);
-    let order: Vec<_> = text().lines().filter(|line| *line != "two").map(str::to_owned).collect();
-    assert_eq!(order, ["told", "reads"].repeat(3));
-}
-
 #[test]
 #[ignore = "needs root"]
 fn a_program_that_does_not_read_after_its_signal_is_reported() {

@@ -388,7 +388,7 @@ fn no_password_is_revoked_below_level_3() {
 
     shop.machine.cluster.ok(["secret", "rotate", "--wait=false", "db"]);
     wait::until_within(MINUTE, "the reason", || match shop.list("{{.Problem}}") {
-        problem if problem.contains("unknown below cluster level 3") => Ok(()),
+        problem if problem.contains("unknown below cluster level 4") => Ok(()),
         other => Err(other),
     });
     assert_eq!(can_log_in(), "t");

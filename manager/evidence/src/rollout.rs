@@ -109,7 +109,7 @@ pub fn assess(
     };
 
     let is_settled = inputs.is_settled(&phase, &progress);
-    progress.is_dormant = is_settled && inputs.awaits_first_run(&progress);
+    progress.is_dormant = is_settled && !progress.has_run;
     Assessment {
         is_finished: is_settled && !progress.is_dormant,
         healthy: inputs.proven().count(),
@@ -137,7 +137,7 @@ impl<'a> Inputs<'a> {
         };
         let mut running = state.tasks_of_service(service.id).running();
         inputs.is_notifying = !spec.restarts()
-            && state.paces(spec)
+            && spec.on_rotate().is_some()
             && (inputs.pending().next().is_some()
                 || running.any(|task| !observed.has_answered(task.node)));
         inputs.monitor = spec.update.monitor(spec.restarts() || inputs.is_notifying);
@@ -196,9 +196,7 @@ impl<'a> Inputs<'a> {
             return replica.is_outdated;
         }
         // A program that cannot be notified is no problem unless it has an old version.
-        replica.awaits_notification
-            && self.state.paces_notifications(replica.id.node)
-            && (replica.refusal.is_none() || replica.is_outdated)
+        replica.awaits_notification && (replica.refusal.is_none() || replica.is_outdated)
     }
 
     fn outdated(self) -> impl Iterator<Item = &'a Replica> {

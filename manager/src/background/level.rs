@@ -6,18 +6,18 @@ use std::collections::BTreeSet;
 use std::sync::Arc;
 use std::time::Duration;
 
-use keyhole_domain::{NEWEST_LEVEL, PREVIOUS_LEVEL, min_level};
+use keyhole_domain::{NEWEST_LEVEL, PREVIOUS_LEVEL};
 use keyhole_state::{Command, State};
 
 use crate::authz::{Authorized, OwnWork};
 use crate::manager::Manager;
 use crate::peer_reports::ClusterSessions;
 
-/// Restarts may be suspended until the raise, so it should follow the last upgrade closely.
+/// Rollouts are suspended until the raise, so it should follow the last upgrade closely.
 const CHECK_INTERVAL: Duration = Duration::from_millis(250);
 
 pub(crate) async fn raise_old_level(manager: Arc<Manager>, by: Authorized<OwnWork>) {
-    let were_restarts_suspended = manager.view(&by, State::level) < min_level::ROLLOUTS;
+    let were_rollouts_suspended = !manager.view(&by, State::runs_rollouts);
     while manager.view(&by, State::level) < PREVIOUS_LEVEL {
         if let Some(members) = upgraded_members(&manager, &by).await {
             let command = Command::RaiseLevel { level: PREVIOUS_LEVEL, members };
@@ -28,10 +28,10 @@ pub(crate) async fn raise_old_level(manager: Arc<Manager>, by: Authorized<OwnWor
         }
         tokio::time::sleep(CHECK_INTERVAL).await;
     }
-    if were_restarts_suspended && manager.replica_status(&by).is_leader {
-        for command in manager.view(&by, State::resume_suspended_restarts) {
+    if were_rollouts_suspended && manager.replica_status(&by).is_leader {
+        for command in manager.view(&by, State::resume_suspended_rollouts) {
             if let Err(error) = manager.propose_if_due(&by, command).await {
-                tracing::warn!(error, "cannot resume a service's restarts; restart it yourself");
+                tracing::warn!(error, "cannot resume a service's rollout; restart it yourself");
             }
         }
     }

@@ -103,7 +103,7 @@ fn due_services(state: &State, schedule: &mut Schedule) -> Vec<ServiceId> {
     {
         schedule.entry(*id).or_insert_with(|| {
             let is_restarting =
-                state.services().get(id).is_some_and(|service| state.paces(&service.spec));
+                state.services().get(id).is_some_and(|service| service.spec.on_rotate().is_some());
             // The first poll of a large service must not slow down the delivery of its change.
             let delay = if is_restarting {
                 Duration::ZERO
@@ -137,7 +137,7 @@ async fn advance(
             return None;
         }
         let assessment = assess(state, service, rollout, observation);
-        Some((assessment, state.paces(&service.spec), load_factor(state, service.id)))
+        Some((assessment, service.spec.on_rotate().is_some(), load_factor(state, service.id)))
     })?;
     let Assessment { mut progress, phase, is_finished, .. } = assessment;
     if progress.pause.is_none() {

@@ -22,10 +22,7 @@ impl OwnerSearch {
     /// `None` if no rule would use the owners.
     pub(super) fn new(state: &State, rollout: &Rollout, observation: &Observation) -> Option<Self> {
         let service = state.services().get(&rollout.service)?;
-        if state.level() < keyhole_domain::min_level::POD_OWNERS
-            || rollout.is_idle()
-            || service.spec.pods.is_empty()
-        {
+        if rollout.is_idle() || service.spec.pods.is_empty() {
             return None;
         }
         let unobserved = state.tasks_of_service(service.id).running().filter(|task| {

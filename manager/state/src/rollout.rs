@@ -288,26 +288,34 @@ impl RolloutProgress {
 }
 
 impl State {
+    /// Whether the cluster's level is high enough for the judge. A level below it records rollouts,
+    /// but they wait for the raise.
+    pub fn runs_rollouts(&self) -> bool {
+        self.level >= min_level::PACED_NOTIFICATIONS
+    }
+
     /// The active rollouts.
     pub fn rollouts(&self) -> &BTreeMap<ServiceId, Rollout> {
-        &self.rollouts
+        static SUSPENDED: BTreeMap<ServiceId, Rollout> = BTreeMap::new();
+        if self.runs_rollouts() { &self.rollouts } else { &SUSPENDED }
     }
 
     /// Whether a node takes part in rollouts. The tasks of any other node are not restarted, and
     /// their health is unknown.
     pub fn supports_rollouts(&self, node: NodeId) -> bool {
-        self.level >= min_level::ROLLOUTS
+        self.runs_rollouts()
             && self.nodes.get(&node).is_some_and(|node| node.level >= min_level::ROLLOUTS)
     }
 
     /// Whether the leader decides when each task of such a service learns of a change.
-    pub fn paces(&self, spec: &ServiceSpec) -> bool {
+    pub(crate) fn paces(&self, spec: &ServiceSpec) -> bool {
         spec.restarts()
             || (self.level >= min_level::PACED_NOTIFICATIONS && spec.on_rotate().is_some())
     }
 
-    /// Whether a node leaves signals and reloads to the leader. Any other node sends them by itself.
-    pub fn paces_notifications(&self, node: NodeId) -> bool {
+    /// Whether a node leaves signals and reloads to the leader. Otherwise, a node before 0.6 sends
+    /// them by itself.
+    pub(crate) fn paces_notifications(&self, node: NodeId) -> bool {
         let node_level = self.nodes.get(&node).map_or(0, |node| node.level);
         self.level.min(node_level) >= min_level::PACED_NOTIFICATIONS
     }
@@ -357,18 +365,18 @@ impl State {
             .tasks_of_service(service)
             .running()
             .find(|task| !self.supports_rollouts(task.node))?;
-        Some(if self.level < min_level::ROLLOUTS {
-            format!("the cluster is below level {}", min_level::ROLLOUTS)
-        } else {
+        Some(if self.runs_rollouts() {
             let hostname = &self.nodes.get(&task.node)?.hostname;
             format!("node {hostname} needs Keyhole {} or later", first_release(min_level::ROLLOUTS))
+        } else {
+            format!("the cluster is below level {}", min_level::PACED_NOTIFICATIONS)
         })
     }
 
-    /// The commands that begin the rollouts which a cluster has missed below level 3. That level has
+    /// The commands that begin the rollouts which a cluster has missed before its raise. Level 4 has
     /// no command for this, but the claim of a running task makes the leader look for old versions.
-    pub fn resume_suspended_restarts(&self) -> Vec<Command> {
-        let paced = self.services.values().filter(|service| service.spec.restarts());
+    pub fn resume_suspended_rollouts(&self) -> Vec<Command> {
+        let paced = self.services.values().filter(|service| self.paces(&service.spec));
         let running = |service: &Service| self.tasks_of_service(service.id).running().next();
         let claims = paced.filter_map(running).map(|task| Command::ClaimTask {
             id: task.id,

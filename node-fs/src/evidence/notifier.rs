@@ -3,7 +3,8 @@
 //! Invariants: a program is watched before it is notified, and gets no signal that is known to end it
 //! for good. The node runs no user-supplied command: it sends a signal, or asks systemd.
 
-pub mod program;
+mod assignments;
+mod program;
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -52,11 +53,6 @@ impl Notifier {
         windows: Arc<WindowTable>,
     ) -> Self {
         Self { history, cgroups, exits, windows, are_files_readable: AtomicBool::new(false) }
-    }
-
-    /// After a stop of the node, no program can read its files until their mounts are repaired.
-    pub fn set_files_readable(&self) {
-        self.are_files_readable.store(true, Ordering::Release);
     }
 
     /// Whether these main processes can be notified now. `query` asks systemd about a unit.

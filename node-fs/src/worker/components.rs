@@ -7,10 +7,11 @@ use super::shutdown::{Cleanup, exit_on_signal};
 use crate::cluster::agent::Agent;
 use crate::cluster::join::CertificateRenewal;
 use crate::config::NodeConfig;
+use crate::evidence::notifier::Notifier;
+use crate::serve::view_updater::UpdaterHandle;
 use crate::tasks::control::{ControlApi, NodeInfo, TaskControl};
 use crate::tasks::credentials;
 use crate::tasks::csi::CsiDriver;
-use crate::tasks::reload::Reloader;
 use crate::tasks::servers::Servers;
 use crate::tasks::volumes::{Volumes, engines, socket};
 
@@ -19,7 +20,8 @@ pub(super) struct AsyncComponents {
     pub(super) agent: Agent,
     pub(super) renewal: CertificateRenewal,
     pub(super) tasks: Arc<TaskControl>,
-    pub(super) reloader: Arc<Reloader>,
+    pub(super) notifier: Arc<Notifier>,
+    pub(super) updater: UpdaterHandle,
     pub(super) info: NodeInfo,
     pub(super) sockets: ListeningSockets,
     pub(super) config: NodeConfig,
@@ -40,7 +42,8 @@ impl AsyncComponents {
             serve_volumes(&mut servers, &self.config, self.sockets.plugins, self.tasks.clone());
         let is_first_worker = self.info.worker_starts == 1;
         self.tasks.watch_all(is_first_worker);
-        self.reloader.run(self.tasks.restore_directories(is_first_worker, &self.config.mount))?;
+        let readable = self.tasks.restore_directories(is_first_worker, &self.config.mount);
+        self.notifier.follow_assignments(self.updater, readable)?;
         let updater = self.tasks.updater().clone();
         let tasks = self.tasks.clone();
         tokio::spawn(self.cleanup.waiting.clone().run(updater, move || tasks.pending_reason()));

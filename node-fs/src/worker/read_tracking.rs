@@ -23,14 +23,12 @@ use crate::kernel::processes::{since_boot, tick};
 use crate::serve::caller::CallerResolver;
 use crate::serve::fuse::{OnOpen, OpenedFile};
 use crate::serve::view_updater::UpdaterHandle;
-use crate::tasks::reload::{AwaitedReads, Reloader};
 
 /// The components that track who has read what.
 pub(super) struct ReadTracking {
     pub(super) readers: ReaderTracker,
     pub(super) exits: Arc<ExitLog>,
-    notifier: Arc<Notifier>,
-    reads: Arc<AwaitedReads>,
+    pub(super) notifier: Arc<Notifier>,
     updater: UpdaterHandle,
 }
 
@@ -44,7 +42,6 @@ impl ReadTracking {
         runtime: &tokio::runtime::Handle,
     ) -> Self {
         let history = Arc::new(ReloadHistory::open(&config.data_dir));
-        let reads = Arc::new(AwaitedReads::default());
         let exits = ExitLog::new(root.clone(), updater.clone(), runtime.clone());
         exits.resume(&config.data_dir);
         runtime.spawn(exits.clone().save_on_change(config.data_dir.as_path().into()));
@@ -64,11 +61,7 @@ impl ReadTracking {
         let windows = updater.published_view().windows().clone();
         runtime.spawn(windows.clone().save_periodically());
         let notifier = Arc::new(Notifier::new(root.clone(), history, exits.clone(), windows));
-        Self { readers, exits, notifier, reads, updater: updater.clone() }
-    }
-
-    pub(super) fn reloader(&self, root: Arc<CgroupRoot>) -> Arc<Reloader> {
-        Reloader::new(root, self.updater.clone(), self.reads.clone(), self.notifier.clone())
+        Self { readers, exits, notifier, updater: updater.clone() }
     }
 
     pub(super) fn health_sources(
@@ -91,13 +84,11 @@ impl ReadTracking {
     pub(super) fn on_open(&self, audit: Audit, callers: Arc<CallerResolver>) -> OnOpen {
         let updater = self.updater.clone();
         let readers = self.readers.clone();
-        let reads = self.reads.clone();
         Box::new(move |opened| {
             let file = opened.file;
             let process = callers.process_of(opened.tid);
             if opened.refused.is_none() {
                 readers.record_open(file, process.as_deref(), opened.container, &updater);
-                reads.on_open(file.task, file.value);
             }
             if opened.refused == Some(Denial::WindowClosed) {
                 let is_audited = updater.published_view().windows().record_late_open(LateOpen {

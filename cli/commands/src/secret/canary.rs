@@ -74,11 +74,7 @@ impl CanaryOptions {
             return Ok(None);
         }
         // Below this level, nobody judges a canary's health.
-        manager.require_level(min_level::ROLLOUTS, "--canary").await?;
-        // Find out whether this manager can judge, before a canary exists.
-        if !self.hold {
-            fetch_verdict(manager, &[], v1::CanaryQuestion::default()).await?;
-        }
+        manager.require_level(min_level::PACED_NOTIFICATIONS, "--canary").await?;
         Ok(Some(v1::TrialRequest { tasks: self.canary_task.clone() }))
     }
 
@@ -186,11 +182,7 @@ async fn fetch_verdict(
     let request =
         v1::RolloutStatusRequest { secrets, canary: Some(question), ..Default::default() };
     let verdict = manager.api.rollout_status(request).await?.into_inner().canary;
-    verdict.map(tonic::Response::new).ok_or_else(|| {
-        tonic::Status::failed_precondition(
-            "a manager of 0.4 cannot judge a canary for this CLI; upgrade the managers, or use the CLI of 0.4",
-        )
-    })
+    verdict.map(tonic::Response::new).ok_or_else(|| tonic::Status::internal("it sent no verdict"))
 }
 
 /// Describes a canary task, as in `task 6nypk45s3v3u of web on node-2`.

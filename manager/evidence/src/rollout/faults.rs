@@ -74,9 +74,7 @@ impl<'a> Inputs<'a> {
         started_at: Timestamp,
     ) -> Option<&'a RolloutChange> {
         let rollout = self.rollout;
-        if started_at.since(rollout.progress.active_at) > WATCH_PERIOD
-            && !self.awaits_first_run(&rollout.progress)
-        {
+        if started_at.since(rollout.progress.active_at) > WATCH_PERIOD && rollout.progress.has_run {
             return None;
         }
         rollout

@@ -2,7 +2,7 @@
 //!
 //! Invariant: a change is watched once, from the first run with it. Later runs begin no new watch.
 
-use keyhole_domain::{ValueKey, min_level};
+use keyhole_domain::ValueKey;
 use keyhole_state::{RolloutChange, RolloutProgress};
 
 use super::{Exit, ExitStatus, Inputs, RECOVERY_PERIOD, Replica};
@@ -14,16 +14,11 @@ impl Replica {
 }
 
 impl<'a> Inputs<'a> {
-    pub(super) fn awaits_first_run(self, progress: &RolloutProgress) -> bool {
-        self.state.level() >= min_level::FIRST_RUNS && !progress.has_run
-    }
-
     /// Lets the watch begin again with the service's first run.
     pub(super) fn track_first_run(self, progress: &mut RolloutProgress) {
         let change = &self.rollout.change;
         // There is no hurry, and a series of rotations should not cause a second write for each.
-        if !self.awaits_first_run(progress) || self.observed.now.since(change.at) < RECOVERY_PERIOD
-        {
+        if progress.has_run || self.observed.now.since(change.at) < RECOVERY_PERIOD {
             return;
         }
         let running = self.observed.replicas.iter().filter(|replica| replica.runs_with_change());
@@ -44,8 +39,7 @@ impl<'a> Inputs<'a> {
     pub(super) fn is_untried(self, change: &RolloutChange) -> bool {
         let (after, before): (Vec<&Exit>, Vec<&Exit>) =
             self.observed.exits.iter().partition(|exit| exit.receipt.revision >= change.revision);
-        self.state.level() >= min_level::FIRST_RUNS
-            && !self.observed.replicas.iter().any(Replica::runs_with_change)
+        !self.observed.replicas.iter().any(Replica::runs_with_change)
             && after.iter().all(|exit| exit.status != ExitStatus::Code(0))
             && before.iter().max_by_key(|exit| exit.at).is_none_or(|last| !last.status.is_error())
     }

@@ -1,6 +1,5 @@
 //! Recognises a service that was down before a change, as when its password had changed at the source first.
 
-use keyhole_domain::min_level;
 use keyhole_state::{ChangedSecret, Platform, RolloutProgress};
 
 use super::{Health, Inputs, Replica};
@@ -8,8 +7,7 @@ use super::{Health, Inputs, Replica};
 impl Inputs<'_> {
     /// Remembers the outage, because its evidence goes with the restarted replicas.
     pub(super) fn track_outage(self, progress: &mut RolloutProgress) {
-        if self.state.level() < min_level::EARLIER_OUTAGES || !self.observed.unresponsive.is_empty()
-        {
+        if !self.observed.unresponsive.is_empty() {
             return;
         }
         let failed = progress.failure.iter().flat_map(|failure| &failure.change.secrets);

@@ -4,7 +4,6 @@ use std::cmp::Reverse;
 use std::collections::BTreeSet;
 use std::time::Duration;
 
-use keyhole_domain::min_level;
 use keyhole_state::{Finding, FindingKind, Platform, ReplicaRef, Restart, RolloutProgress};
 
 use super::faults::Fault;
@@ -25,7 +24,7 @@ impl<'a> Inputs<'a> {
 
         let has_work = !progress.restarts.is_empty() || self.pending().next().is_some();
         // The replicas of a node that is offline may still need their restart.
-        let may_have_work = self.state.paces(&self.service.spec)
+        let may_have_work = self.service.spec.on_rotate().is_some()
             && (progress.skipped > 0 || !self.observed.unresponsive.is_empty());
         if !has_work && !may_have_work {
             progress.pause = None;
@@ -66,12 +65,9 @@ impl<'a> Inputs<'a> {
     }
 
     fn order_for(self, replica: &Replica) -> Restart {
-        let mut restart = self.new_restart(&replica.id);
-        if self.state.level() >= min_level::FIRST_RUNS {
-            restart.first_read_millis =
-                replica.first_read_after.and_then(|time| time.as_millis().try_into().ok());
-        }
-        restart
+        let first_read_millis =
+            replica.first_read_after.and_then(|time| time.as_millis().try_into().ok());
+        Restart { first_read_millis, ..self.new_restart(&replica.id) }
     }
 
     fn new_restart(self, replica: &ReplicaRef) -> Restart {

@@ -5,7 +5,7 @@ use keyhole_evidence::rollout::{ExitStatus, Phase};
 use keyhole_state::problems::ProblemKind;
 use keyhole_state::{Command, Platform, Rejection, RolloutProgress, RolloutUpdate};
 
-use crate::world::{Value, World, secret};
+use crate::world::{Value, World, secret, service};
 
 fn stopped_service(platform: Platform, on_rotate: &str) -> World {
     let mut world = World::new(platform, on_rotate);
@@ -77,10 +77,9 @@ fn an_active_one_shot_unit_is_reported_while_it_has_another_version() {
 fn level_3_refuses_the_record_of_a_first_run() {
     let mut world = World::at_level(3, Platform::Unit, "restart");
     world.rotate(Value::Good);
-    let rollout = world.rollout().unwrap();
     let progress = Some(RolloutProgress { has_run: true, ..Default::default() });
     let updates =
-        vec![RolloutUpdate { service: rollout.service, expected: rollout.index, progress }];
+        vec![RolloutUpdate { service: service(), expected: world.state.index(), progress }];
     let result = world.try_run(Command::UpdateRollouts { updates });
     assert!(matches!(result, Err(Rejection::NeedsLevel { level: 4, .. })), "{result:?}");
 }

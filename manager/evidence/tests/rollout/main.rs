@@ -12,8 +12,8 @@ mod world;
 
 use keyhole_domain::Version;
 use keyhole_evidence::rollout::{ExitStatus, FailedRestart, Phase, ReplicaState};
-use keyhole_state::Platform;
 use keyhole_state::problems::ProblemKind;
+use keyhole_state::{Command, Platform};
 use proptest::prelude::*;
 
 use world::{Value, World};
@@ -47,7 +47,7 @@ proptest! {
         steps in prop::collection::vec((step(), 0..20u64), 1..9),
         is_unit in any::<bool>(),
         has_restart_policy in any::<bool>(),
-        (level, on_rotate) in prop::sample::select(&[(3, "restart"), (4, "restart"), (4, "reload"), (5, "restart"), (5, "reload")][..]),
+        (level, on_rotate) in prop::sample::select(&[(4, "restart"), (4, "reload"), (5, "restart"), (5, "reload")][..]),
     ) {
         let mut world = World::at_level(level, if is_unit { Platform::Unit } else { Platform::Supervised }, on_rotate);
         world.has_restart_policy = has_restart_policy || !is_unit;
@@ -359,5 +359,18 @@ fn a_start_with_cached_values_does_not_pause_a_rollback() {
         world.restart(number);
         world.wait(1);
         assert_eq!(world.rollout().unwrap().progress.pause.is_none(), is_cached);
+    }
+}
+
+#[test]
+fn a_change_at_level_3_is_rolled_out_after_the_raise() {
+    for on_rotate in ["restart", "reload"] {
+        let mut world = World::at_level(3, Platform::Unit, on_rotate);
+        world.rotate(Value::Good);
+        world.wait(3600);
+        assert_eq!(world.orders, []);
+        world.try_run(Command::RaiseLevel { level: 4, members: [1].into() }).unwrap();
+        world.wait(60);
+        assert_eq!((world.serving(), world.problems()), (vec![world.current(); 3], vec![]));
     }
 }

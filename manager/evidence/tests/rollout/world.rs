@@ -70,7 +70,7 @@ pub(crate) fn secret_id(number: usize) -> SecretId {
     SecretId::from_entropy([number as u8 + 1; 16])
 }
 
-fn service() -> ServiceId {
+pub(crate) fn service() -> ServiceId {
     ServiceId::from_entropy([1; 16])
 }
 

@@ -6,7 +6,7 @@
 use std::cmp::Reverse;
 use std::collections::BTreeSet;
 
-use keyhole_domain::{SecretId, ServiceId, min_level};
+use keyhole_domain::{SecretId, ServiceId};
 use keyhole_evidence::rollout::{Phase, ReplicaState, Report, replica_statuses};
 use keyhole_proto::v1::{self, replica_info, rollout_info};
 use keyhole_state::problems::Problem;
@@ -70,12 +70,12 @@ fn rollout_or_idle(state: &State, service: ServiceId) -> Option<Rollout> {
         return Some(rollout.clone());
     }
     let running = state.tasks_of_service(service).running();
-    let is_cheap = running.count() <= MAX_IDLE_TASKS || state.level() < min_level::ROLLOUTS;
+    let is_cheap = running.count() <= MAX_IDLE_TASKS || !state.runs_rollouts();
     is_cheap.then(|| Rollout::idle(service))
 }
 
 fn affected_services(state: &State, carriers: &BTreeSet<SecretId>) -> Vec<ServiceId> {
-    if state.level() < min_level::ROLLOUTS {
+    if !state.runs_rollouts() {
         return carriers.iter().flat_map(|id| state.users_of(*id)).map(|user| user.id).collect();
     }
     let affected =
@@ -83,14 +83,17 @@ fn affected_services(state: &State, carriers: &BTreeSet<SecretId>) -> Vec<Servic
     affected.map(|rollout| rollout.service).collect()
 }
 
-/// Whether tasks are to be restarted for this secret or its results.
+/// Whether tasks are to be restarted for this secret or its results, or an `--on-rotate` is suspended.
+/// The command then asks for warnings.
 pub(super) fn causes_restarts(state: &State, secret: SecretId) -> bool {
     let mut services =
         state.secret_and_results(secret).flat_map(|carrier| state.users_of(carrier.id));
-    services.any(|service| {
-        service.spec.restarts()
-            && (state.rollouts().contains_key(&service.id) || state.level() < min_level::ROLLOUTS)
-    })
+    if state.runs_rollouts() {
+        services
+            .any(|service| service.spec.restarts() && state.rollouts().contains_key(&service.id))
+    } else {
+        services.any(|service| service.spec.on_rotate().is_some())
+    }
 }
 
 /// How far the services are with a new version of a secret. A later variant outweighs an earlier one.
@@ -201,6 +204,8 @@ fn unknown_health(scoped: ScopedState<'_>, service: &Service) -> Option<v1::Roll
         info.advice = vec!["to see what to upgrade: keyhole status".to_owned()];
         if service.spec.restarts() {
             info.restart_warning = Some(format!("restarts are suspended, because {cause}"));
+        } else if service.spec.on_rotate().is_some() && !scoped.state.runs_rollouts() {
+            info.restart_warning = Some(format!("reloads are suspended, because {cause}"));
         }
     }
     Some(info)

@@ -220,8 +220,8 @@ async fn revoke(
     id: SecretId,
     End { version, now: is_immediate, only_ask, unused }: End,
 ) -> Reply<v1::RotateAtSourceReply> {
-    if !is_immediate && manager.view(by, State::level) < min_level::ROLLOUTS {
-        let needed_by = "the health of services is unknown below cluster level 3".to_owned();
+    if !is_immediate && !manager.view(by, State::runs_rollouts) {
+        let needed_by = "the health of services is unknown below cluster level 4".to_owned();
         return Ok(v1::RotateAtSourceReply { needed_by, ..Default::default() });
     }
     if version == 0 && only_ask {

@@ -193,6 +193,7 @@ mod tests {
     fn a_live_reader_on_a_recent_node_is_chosen() {
         let (mut cluster, [db]) = TestCluster::with_secrets(["db"]);
         let web = cluster.create_service("web", &[grant("db")]);
+        cluster.apply(Command::RaiseLevel { level: 4, members: [1].into() });
         assert!(candidates(cluster.unscoped(), &[db].into()).is_err());
         let [_, first, second] = [2, 3, 4].map(|level| cluster.start_task(web, level));
         let services = candidates(cluster.unscoped(), &[db].into()).unwrap();

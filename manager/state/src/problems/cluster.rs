@@ -1,6 +1,6 @@
 //! Cluster-wide problems: quorum, managers, certificates, backups and the quota.
 
-use keyhole_domain::{NEWEST_LEVEL, PREVIOUS_LEVEL, first_release, min_level};
+use keyhole_domain::{NEWEST_LEVEL, PREVIOUS_LEVEL, first_release};
 
 use super::{
     ClusterFacts, Collector, DAY_NANOS, HOUR_NANOS, ManagerFacts, Outage, Problem, ProblemKind,
@@ -49,7 +49,7 @@ impl Collector<'_> {
 
     fn check_level(&mut self) {
         let state = self.visible.state;
-        if state.level() >= min_level::ROLLOUTS {
+        if state.runs_rollouts() {
             return;
         }
         let (cause, command) = match state.case_sensitive_placement() {
@@ -70,8 +70,8 @@ impl Collector<'_> {
             ),
         };
         let text = format!(
-            "restarts are suspended and the health of services is unknown, because the cluster is \
-             at level {}; {cause}",
+            "reloads and restarts are suspended and the health of services is unknown, because the \
+             cluster is at level {}; {cause}",
             state.level()
         );
         self.add(Problem::new(ProblemKind::Restart, "", text, command));

@@ -22,8 +22,8 @@ impl Replica {
     ) {
         let notifier = &sources.notifier;
         let Some(how) = self.assigned.on_rotate else { return };
-        self.report.awaits_notification = self.assigned.is_held
-            && (is_retry || notifier.history.awaits(&self.assigned, self.run.process));
+        self.report.awaits_notification =
+            is_retry || notifier.history.awaits(&self.assigned, self.run.process);
         if !self.report.awaits_notification {
             return;
         }

@@ -1,4 +1,4 @@
-//! Finds the main processes of a task, and notifies them of a new version.
+//! Notifies the main processes of a task of a new version.
 //!
 //! Invariant: a signal reaches only a process that was in the task when the signal was sent. A
 //! pidfd stands for one process forever, even if another process reuses its pid.
@@ -10,8 +10,8 @@ use keyhole_view::cgroup::{Runtime, identify};
 use rustix::process::{Signal, pidfd_send_signal};
 
 use super::NotifyError;
-use crate::evidence::main_processes::{container_main_processes, is_namespace_init, main_process};
-use crate::evidence::members::{MemberSearch, TaskMembers, pod_of, volumes_of};
+use crate::evidence::main_processes::is_namespace_init;
+use crate::evidence::members::{pod_of, volumes_of};
 use crate::kernel::cgroups::CgroupRoot;
 use crate::kernel::process_handle::ProcessHandle;
 use crate::kernel::processes::{TICKS_PER_SECOND, read_text, tick};
@@ -36,22 +36,7 @@ const HARMLESS: [Signal; 8] = [
 ];
 /// How long a new process may take to install its signal handler. Until then, most signals would
 /// kill it.
-pub const START_TIMEOUT: Duration = Duration::from_secs(10);
-
-/// The main processes of a task: usually one, but a volume may be in several containers.
-pub fn main_processes(root: &CgroupRoot, task: &Task) -> Vec<ProcessHandle> {
-    let members = MemberSearch::default().members(task);
-    let main = match task.kind {
-        TaskKind::Volume(_) | TaskKind::Pod(..) => container_main_processes(&members),
-        TaskKind::Cgroup(_) => unit_main_pid(root, task, &members)
-            .or_else(|| main_process(members.roots()))
-            .into_iter()
-            .collect(),
-    };
-    main.iter()
-        .filter_map(|pid| ProcessHandle::open(members.processes.get(pid)?.id(*pid)))
-        .collect()
-}
+pub(super) const START_TIMEOUT: Duration = Duration::from_secs(10);
 
 fn is_in_task(root: &CgroupRoot, task: &Task, pid: u32) -> bool {
     match &task.kind {
@@ -109,22 +94,6 @@ pub(super) fn unit_of(root: &CgroupRoot, task: &Task) -> Option<String> {
         Ok(Some(Runtime::Unit { name })) => Some(name),
         _ => None,
     }
-}
-
-/// The unit's `MainPID`, if it is in the task. A helper left by `ExecStartPre=` or a start script
-/// may be older.
-fn unit_main_pid(root: &CgroupRoot, task: &Task, members: &TaskMembers) -> Option<u32> {
-    let unit = unit_of(root, task)?;
-    if members.processes.len() > 1 { main_pid_among(&unit, members) } else { None }
-}
-
-fn main_pid_among(unit: &str, members: &TaskMembers) -> Option<u32> {
-    let pid = systemctl(&["show", "--property=MainPID", "--value", "--", unit])
-        .ok()?
-        .trim()
-        .parse()
-        .ok()?;
-    members.processes.contains_key(&pid).then_some(pid)
 }
 
 fn is_runtime(process: &ProcessHandle) -> bool {

@@ -63,7 +63,6 @@ impl ReaderTracker {
         // The view comes first. Whoever reads after this moment gets these versions or newer ones.
         let view = updater.published_view().view().clone();
         let tasks = updater.tasks();
-        let assignment = updater.assignment();
         let windows = updater.published_view().windows();
         let secret = request.secret.parse().ok();
         let has_room = secret.is_some() && tasks.values().count() <= FEW_TASKS;
@@ -85,9 +84,9 @@ impl ReaderTracker {
         let mut bytes = 0;
         'tasks: for task in tasks.values() {
             for mut reads in builder.task_reads(task, &past.remove(&task.id).unwrap_or_default()) {
-                if let Some(secret) = secret {
+                if secret.is_some() {
                     reads.has_window = windows.has_window(task.id);
-                    reads.set_trial(self.crash_watch_state(task.id, secret, &assignment));
+                    reads.set_trial(self.exits.crash_watch(task.id));
                 }
                 bytes += reads.encoded_len();
                 if bytes > MAX_ANSWER_BYTES {
@@ -109,24 +108,6 @@ impl ReaderTracker {
         // Last, so that a crash watch that has finished meanwhile has its result included.
         answer.ends = self.exits.sudden_exits(secret);
         answer
-    }
-
-    fn crash_watch_state(
-        &self,
-        task: TaskId,
-        secret: SecretId,
-        assignment: &keyhole_domain::Assignment,
-    ) -> v1::Trial {
-        // In this order, because a crash watch starts before its signal is recorded. A task that
-        // waits for the leader shows in its rollout.
-        if let Some(assigned) = assignment.find(task)
-            && assigned.on_rotate.is_some()
-            && !assigned.is_held
-            && self.reload_history.pending(assigned).iter().any(|value| value.secret == secret)
-        {
-            return v1::Trial::OfOldProcess;
-        }
-        self.exits.crash_watch(task)
     }
 
     fn lost_records(&self, tasks: &LiveTasks) -> Option<v1::LostRecords> {
