@@ -19,7 +19,9 @@ use crate::{
 
 /// A grant's number, unique in the cluster and never reused. A change of target, uid, gid or mode
 /// makes a new grant.
-#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Debug)]
+#[derive(
+    Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Debug, serde::Serialize, serde::Deserialize,
+)]
 pub struct GrantId(pub u64);
 
 /// A grant as an operator writes it after `--secret`.

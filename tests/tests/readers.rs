@@ -312,3 +312,29 @@ fn a_process_is_current_immediately_after_its_read() {
         assert_eq!(status.tasks[0].outdated(), v1::Verdict::No, "{status:?}");
     }
 }
+
+#[test]
+#[ignore = "needs root"]
+fn a_pinned_previous_key_does_not_hide_an_outdated_current_one() {
+    // An operator may pin the current version first, and rotate afterwards.
+    for pin in [1, 2] {
+        let machine = Machine::start();
+        machine.secret("pw", "one\n");
+        machine.rotate("pw", "two\n");
+        machine.service("jobs", &["pw", &format!("source=pw,target=previous,version={pin}")]);
+        let mut task = job(
+            &machine,
+            "load() { read x <pw; read y <previous; }; trap 'load; echo got $x' HUP
+             load; echo ready; while :; do sleep 0.05; done",
+        );
+        let is_outdated = || status(&machine).iter().any(|row| !row.starts_with("current"));
+        assert!(!is_outdated());
+        machine.rotate("pw", "three\n");
+        assert!(is_outdated(), "{pin}: {:?}", status(&machine));
+
+        machine.update("jobs", &["--on-rotate", "signal:HUP", "--wait"]);
+        machine.rotate("pw", "four\n");
+        task.wait_for_word("four");
+        assert!(!is_outdated());
+    }
+}

@@ -10,7 +10,7 @@ use std::io;
 use std::os::unix::fs::{FileExt, MetadataExt};
 use std::path::Path;
 
-use keyhole_view::readers::{Readers, ReadersChange};
+use keyhole_view::readers::{Readers, ReadersChange, ReadersFormat1};
 use serde::{Deserialize, Serialize};
 use sha2::{Digest, Sha256};
 
@@ -18,7 +18,7 @@ use crate::memory::registry::LEGACY_FILE;
 use crate::memory::state_file::{StateContent, StateFile, Stored, decode_exact};
 
 /// The encoding has no field names, so raise this with each change of the types in [`Readers`].
-const FORMAT: u32 = 1;
+const FORMAT: u32 = 2;
 /// The journal is rewritten when it has grown to twice its size, and by at least this many bytes.
 const MIN_GROWTH: u64 = 1 << 20;
 
@@ -37,6 +37,8 @@ pub struct SavedReaders {
     /// Binds the table to one start of one node.
     stamp: [u8; 32],
     table: Readers,
+    /// The bytes of a table in format 1, which its stamp covers.
+    format_1: Option<Vec<u8>>,
 }
 
 impl StateContent for SavedReaders {
@@ -44,7 +46,13 @@ impl StateContent for SavedReaders {
     const FORMAT: u32 = FORMAT;
 
     fn from_release_0_3(bytes: &[u8]) -> Option<Self> {
-        decode_exact(bytes)
+        let (stamp, encoded) = bytes.split_first_chunk()?;
+        let table = decode_exact::<ReadersFormat1>(encoded)?.into();
+        Some(Self { stamp: *stamp, table, format_1: Some(encoded.to_vec()) })
+    }
+
+    fn from_older_format(format: u32, body: &[u8]) -> Option<Self> {
+        if format == 1 { Self::from_release_0_3(body) } else { None }
     }
 }
 
@@ -67,10 +75,17 @@ impl JournaledReaders {
         let ((format, writer), rest): ((u32, WorkerId), _) =
             postcard::take_from_bytes(&bytes).ok()?;
         // A worker that dies while it starts may not be counted.
-        if format != FORMAT || writer.run != worker.run || writer.starts + 1 < worker.starts {
+        if writer.run != worker.run || writer.starts + 1 < worker.starts {
             return None;
         }
-        let (mut table, mut rest): (Readers, _) = postcard::take_from_bytes(rest).ok()?;
+        let (mut table, mut rest): (Readers, _) = match format {
+            FORMAT => postcard::take_from_bytes(rest).ok()?,
+            1 => {
+                let (old, rest) = postcard::take_from_bytes::<ReadersFormat1>(rest).ok()?;
+                (old.into(), rest)
+            }
+            _ => return None,
+        };
         // Only the last change can be cut off. The kernel repeats that open, or fails it.
         while let Ok((change, next)) = postcard::take_from_bytes(rest) {
             table.apply(&change);
@@ -86,7 +101,11 @@ impl JournaledReaders {
         let saved = file.load();
         file.remove().ok()?;
         let Stored::Loaded(Some(saved)) = saved else { return None };
-        (saved.stamp == stamp(data_dir, node, &saved.table).ok()?).then_some(saved.table)
+        let expected = match &saved.format_1 {
+            Some(encoded) => stamp(data_dir, node, 1, encoded),
+            None => stamp(data_dir, node, FORMAT, &postcard::to_allocvec(&saved.table).ok()?),
+        };
+        (saved.stamp == expected.ok()?).then_some(saved.table)
     }
 
     pub fn new(table: Readers, memory: File, worker: WorkerId) -> Self {
@@ -121,8 +140,13 @@ impl JournaledReaders {
 
     /// Saves the table for the node's next start. Call this after the legacy task list was written.
     pub fn persist(&self, data_dir: &Path, node: &str) -> io::Result<()> {
-        let stamp = stamp(data_dir, node, &self.table)?;
-        StateFile::new(data_dir).save(&SavedReaders { stamp, table: self.table.clone() })
+        let encoded = postcard::to_allocvec(&self.table).map_err(io::Error::other)?;
+        let stamp = stamp(data_dir, node, FORMAT, &encoded)?;
+        StateFile::new(data_dir).save(&SavedReaders {
+            stamp,
+            table: self.table.clone(),
+            format_1: None,
+        })
     }
 
     fn rewrite(&mut self) {
@@ -157,10 +181,9 @@ impl JournaledReaders {
 
 /// Binds a table to this node, and to the mtime of the legacy task list. An earlier release knows
 /// nothing of the table, but it removes or rewrites that list.
-fn stamp(data_dir: &Path, node: &str, table: &Readers) -> io::Result<[u8; 32]> {
-    let table = postcard::to_allocvec(table).map_err(io::Error::other)?;
+fn stamp(data_dir: &Path, node: &str, format: u32, table: &[u8]) -> io::Result<[u8; 32]> {
     let list = std::fs::metadata(data_dir.join(LEGACY_FILE))?;
-    let context = format!("{FORMAT} {node} {}.{}\n", list.mtime(), list.mtime_nsec());
+    let context = format!("{format} {node} {}.{}\n", list.mtime(), list.mtime_nsec());
     Ok(Sha256::new_with_prefix(context).chain_update(table).finalize().into())
 }
 
@@ -187,6 +210,25 @@ mod tests {
         assert_eq!(found(WorkerId { starts: 2, ..FIRST }).as_ref(), Some(readers.table()));
         assert_eq!(found(WorkerId { starts: 3, ..FIRST }), None);
         assert_eq!(found(WorkerId { run: 8, starts: 2 }), None);
+    }
+
+    #[test]
+    fn a_table_of_format_1_is_taken_over_from_the_file_and_from_the_journal() {
+        let released = include_bytes!("../../../tests/golden/node-files-0.5/readers");
+        let saved: SavedReaders = crate::memory::state_file::decode(released).unwrap();
+        let encoded = &saved.format_1.unwrap()[..];
+        let dir = tempfile::tempdir().unwrap();
+        let dir = dir.path();
+        std::fs::write(dir.join(LEGACY_FILE), "").unwrap();
+        let file = [&stamp(dir, "one", 1, encoded).unwrap(), encoded].concat();
+        std::fs::write(dir.join(SavedReaders::NAME), file).unwrap();
+        let table = JournaledReaders::take_persisted(dir, "one").unwrap();
+        assert!(table.tasks().iter().any(|task| table.last_reads(*task).next().is_some()));
+
+        let memory = tempfile::tempfile().unwrap();
+        let header = postcard::to_allocvec(&(1_u32, FIRST)).unwrap();
+        memory.write_all_at(&[&header, encoded].concat(), 0).unwrap();
+        assert_eq!(JournaledReaders::replay(&memory, FIRST), Some(table));
     }
 
     #[test]

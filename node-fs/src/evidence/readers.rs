@@ -18,7 +18,9 @@ use std::time::Duration;
 
 use keyhole_domain::{SecretId, TaskId};
 use keyhole_view::ShownFile;
-use keyhole_view::readers::{HeldValue, Process, ProcessCensus, Read, ReadersChange, RecentOpens};
+use keyhole_view::readers::{
+    HeldValue, Process, ProcessCensus, Read, ReadSource, ReadersChange, RecentOpens,
+};
 use parking_lot::Mutex;
 
 pub use self::version_use::VersionUse;
@@ -95,7 +97,7 @@ impl ReaderTracker {
         let process = process.unwrap_or(&unknown);
         self.opens.lock().record(&read, container);
         let mut readers = self.readers.lock();
-        if readers.unjournaled().try_record_repeat(&read, process) {
+        if readers.unjournaled().try_record_repeat(file.grant, &read, process) {
             return;
         }
         if readers.table().is_first_read(&read) {
@@ -108,17 +110,19 @@ impl ReaderTracker {
                 };
                 self.service_reads.record(read.secret, service_of(task), last);
             }
-        } else if readers
-            .table()
-            .last_read(task, read.secret)
-            .is_some_and(|last| last.value != read.value)
-            && self.exits.has_older_receipt(task)
+        } else if readers.table().last_reads_by_grant(task, read.secret).any(|(grant, last)| {
+            grant.is_none_or(|grant| grant == file.grant) && last.value != read.value
+        }) && self.exits.has_older_receipt(task)
         {
             // After a rollback, a file may come back with its original timestamp.
             self.exits.record_receipt(task);
         }
+        let view = updater.published_view().view();
+        let grants = view.files_of_secret(task, read.secret).map(|other| other.grant);
+        let other_grants = grants.filter(|grant| *grant != file.grant).collect();
+        let source = ReadSource { grant: Some(file.grant), other_grants };
         let moment = moment();
-        readers.apply(&ReadersChange::Read(read, process.clone(), moment));
+        readers.apply(&ReadersChange::Read(source, read, process.clone(), moment));
         self.last_read_tick.store(moment.tick, Ordering::Release);
         drop(readers);
         self.exits.watch_worker(task, process);

@@ -15,10 +15,13 @@
 //! - **Everything held in the task when it started**, if its parent is unknown. This lasts until it
 //!   reads the secret itself.
 //!
+//! If a task has several files of one secret, these rules apply to each file separately.
+//!
 //! Invariant: when in doubt, a process is assumed to hold a version. A version is forgotten only
 //! when a complete census finds no possible holder.
 
 mod failures;
+mod grants;
 mod history;
 mod opens;
 mod process;
@@ -27,10 +30,12 @@ mod tests;
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use keyhole_domain::{HoldKind, SecretId, TaskId, Timestamp, Version};
+use keyhole_domain::{GrantId, HoldKind, SecretId, TaskId, Timestamp, Version};
 use serde::{Deserialize, Serialize};
 
 pub use failures::{FailureStreak, WorkerFailures, WorkerOutcome, WorkerRead};
+use grants::GrantHistories;
+pub use grants::{GrantedValues, ReadSource};
 use history::{ProcessTree, SecretHistory};
 pub use opens::RecentOpens;
 pub use process::{KernelMoment, Lineage, Process, ProcessCensus, ProcessId};
@@ -74,6 +79,8 @@ pub struct LastRead {
 pub struct Holder {
     pub process: ProcessId,
     pub value: HeldValue,
+    /// The file that had the value, if that is known.
+    pub grant: Option<GrantId>,
     /// How the process obtained the value.
     pub kind: HoldKind,
     /// When the value was read. `None` if there is no record.
@@ -83,13 +90,15 @@ pub struct Holder {
 /// A change to the table. Replaying the same changes in order yields the same table.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub enum ReadersChange {
-    /// An open whose reply has not been sent yet.
-    Read(Read, Process, KernelMoment),
+    /// A read in a journal of format 1.
+    ReadWithoutGrant(Read, Process, KernelMoment),
     /// The record of this task's reads before this moment is lost.
     Lost(TaskId, KernelMoment),
     /// A complete census of a task, for one secret or for all.
     CensusTaken(TaskId, Option<SecretId>, ProcessCensus),
     Ended(TaskId),
+    /// An open whose reply has not been sent yet.
+    Read(ReadSource, Read, Process, KernelMoment),
 }
 
 /// The reads of all tasks on a node.
@@ -99,16 +108,38 @@ pub struct Readers(BTreeMap<TaskId, TaskReads>);
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 struct TaskReads {
     process_tree: ProcessTree,
-    secrets: BTreeMap<SecretId, SecretHistory>,
+    secrets: BTreeMap<SecretId, GrantHistories>,
+}
+
+/// The table of releases before 0.6, which has one history for each secret.
+#[derive(Debug, Deserialize)]
+pub struct ReadersFormat1(BTreeMap<TaskId, (ProcessTree, BTreeMap<SecretId, SecretHistory>)>);
+
+impl From<ReadersFormat1> for Readers {
+    fn from(old: ReadersFormat1) -> Self {
+        let tasks = old.0.into_iter().map(|(task, (process_tree, secrets))| {
+            let secrets = secrets
+                .into_iter()
+                .map(|(id, history)| (id, GrantHistories(vec![(None, history)])));
+            (task, TaskReads { process_tree, secrets: secrets.collect() })
+        });
+        Self(tasks.collect())
+    }
 }
 
 impl Readers {
     /// Returns whether the table has changed.
     pub fn apply(&mut self, change: &ReadersChange) -> bool {
         match change {
-            ReadersChange::Read(read, process, moment) => {
+            ReadersChange::ReadWithoutGrant(read, process, moment) => self.apply(
+                &ReadersChange::Read(ReadSource::default(), *read, process.clone(), *moment),
+            ),
+            ReadersChange::Read(source, read, process, moment) => {
                 let task = self.0.entry(read.task).or_default();
-                task.secrets.entry(read.secret).or_default().record_read(read, process, *moment);
+                task.secrets
+                    .entry(read.secret)
+                    .or_default()
+                    .record_read(source, read, process, *moment);
                 true
             }
             ReadersChange::Lost(task, moment) => {
@@ -120,9 +151,11 @@ impl Readers {
                     return false;
                 };
                 let mut is_changed = process_tree.update(census);
-                for (id, history) in secrets {
+                for (id, histories) in secrets {
                     if secret.is_none_or(|secret| secret == *id) {
-                        is_changed |= history.prune(process_tree, census);
+                        for (_, history) in &mut histories.0 {
+                            is_changed |= history.prune(process_tree, census);
+                        }
                     }
                 }
                 is_changed
@@ -133,34 +166,35 @@ impl Readers {
 
     /// The fast path for a read that repeats a recent one, as most do. If this returns false, the
     /// caller must apply the read as a [`ReadersChange`].
-    pub fn try_record_repeat(&mut self, read: &Read, process: &Process) -> bool {
-        let history =
-            self.0.get_mut(&read.task).and_then(|task| task.secrets.get_mut(&read.secret));
+    pub fn try_record_repeat(&mut self, grant: GrantId, read: &Read, process: &Process) -> bool {
+        let history = self
+            .0
+            .get_mut(&read.task)
+            .and_then(|task| task.secrets.get_mut(&read.secret)?.get_mut(Some(grant)));
         history.is_some_and(|history| history.repeat(read, process))
     }
 
     /// Whether this is the task's first read of the secret since the node has shown this file.
     pub fn is_first_read(&self, read: &Read) -> bool {
-        self.history(read.task, read.secret).is_none_or(|history| history.newest_shown < read.shown)
+        let histories = self.histories(read.task, read.secret);
+        histories.0.iter().all(|(_, history)| history.newest_shown < read.shown)
     }
 
     /// Whether processes can hold only the values in `shown`, which makes a census unnecessary.
-    pub fn holds_only(&self, task: TaskId, secret: SecretId, shown: &[HeldValue]) -> bool {
-        let mut values = self.history(task, secret).into_iter().flat_map(SecretHistory::values);
-        !self.has_unrecorded(task) && values.all(|value| shown.contains(&value))
+    pub fn holds_only(&self, task: TaskId, secret: SecretId, shown: &GrantedValues) -> bool {
+        !self.has_unrecorded(task) && self.histories(task, secret).holds_only(shown)
     }
 
-    /// Whether `is_shown` accepts every value that the task may hold, and its last read of each secret.
-    pub fn is_up_to_date(
-        &self,
-        task: TaskId,
-        is_shown: impl Fn(SecretId, HeldValue) -> bool,
-    ) -> bool {
+    /// Whether the task's files have every value that it may hold, and that of each last read.
+    pub fn is_up_to_date(&self, task: TaskId, files: impl Fn(SecretId) -> GrantedValues) -> bool {
         let mut secrets = self.0.get(&task).into_iter().flat_map(|task| &task.secrets);
         !self.has_unrecorded(task)
-            && secrets.all(|(secret, history)| {
-                let last = history.last.as_ref().map(|last| last.value);
-                history.values().chain(last).all(|value| is_shown(*secret, value))
+            && secrets.all(|(secret, histories)| {
+                let shown = files(*secret);
+                histories.holds_only(&shown)
+                    && histories
+                        .last_reads()
+                        .all(|(grant, last)| shown.is_current(grant, last.value))
             })
     }
 
@@ -173,19 +207,35 @@ impl Readers {
     /// complete.
     pub fn holders(&self, task: TaskId, secret: SecretId, census: &ProcessCensus) -> Vec<Holder> {
         let Some(task) = self.0.get(&task) else { return Vec::new() };
-        let unread = SecretHistory::default();
-        task.secrets.get(&secret).unwrap_or(&unread).holders(&task.process_tree, census)
+        let Some(histories) = task.secrets.get(&secret) else {
+            return SecretHistory::default().holders(&task.process_tree, census);
+        };
+        let mut holders = Vec::new();
+        for &(grant, ref history) in &histories.0 {
+            let found = history.holders(&task.process_tree, census);
+            holders.extend(found.into_iter().map(|holder| Holder { grant, ..holder }));
+        }
+        holders
     }
 
     /// The newest read of a secret in a task.
     pub fn last_read(&self, task: TaskId, secret: SecretId) -> Option<&LastRead> {
-        self.history(task, secret)?.last.as_ref()
+        self.histories(task, secret).last_read()
+    }
+
+    /// The newest read of each of a task's files of a secret.
+    pub fn last_reads_by_grant(
+        &self,
+        task: TaskId,
+        secret: SecretId,
+    ) -> impl Iterator<Item = (Option<GrantId>, &LastRead)> {
+        self.histories(task, secret).last_reads()
     }
 
     /// The newest read of each secret in a task.
     pub fn last_reads(&self, task: TaskId) -> impl Iterator<Item = (SecretId, &LastRead)> {
         let secrets = self.0.get(&task).into_iter().flat_map(|task| &task.secrets);
-        secrets.filter_map(|(secret, history)| Some((*secret, history.last.as_ref()?)))
+        secrets.filter_map(|(secret, histories)| Some((*secret, histories.last_read()?)))
     }
 
     /// The tracked processes. A process keeps its memory when it leaves the task's cgroup, so a
@@ -195,6 +245,7 @@ impl Readers {
         let selected =
             task.secrets.iter().filter(|(id, _)| secret.is_none_or(|secret| secret == **id));
         selected
+            .flat_map(|(_, histories)| &histories.0)
             .flat_map(|(_, history)| history.processes())
             .chain(task.process_tree.processes())
             .collect()
@@ -204,7 +255,8 @@ impl Readers {
         self.0.keys().copied().collect()
     }
 
-    fn history(&self, task: TaskId, secret: SecretId) -> Option<&SecretHistory> {
-        self.0.get(&task)?.secrets.get(&secret)
+    fn histories(&self, task: TaskId, secret: SecretId) -> &GrantHistories {
+        static UNREAD: GrantHistories = GrantHistories(Vec::new());
+        self.0.get(&task).and_then(|task| task.secrets.get(&secret)).unwrap_or(&UNREAD)
     }
 }

@@ -8,7 +8,7 @@ use std::sync::Arc;
 
 use keyhole_domain::{HoldKind, SecretId, TaskId, Timestamp};
 use keyhole_proto::v1;
-use keyhole_view::readers::{HeldValue, Holder, ProcessId};
+use keyhole_view::readers::{GrantedValues, HeldValue, Holder, ProcessId};
 use keyhole_view::{FileState, ShownFile, TaskRefusal, View};
 use keyhole_wire::records::hold_kind_to_proto;
 use prost::Message;
@@ -158,9 +158,9 @@ impl<'a> ReportBuilder<'a> {
             None if !may_have_old_files && self.is_up_to_date(task.id) => return Vec::new(),
             None => self.view.files(task.id).collect(),
         };
-        let mut shown: BTreeMap<SecretId, Vec<HeldValue>> = BTreeMap::new();
+        let mut shown: BTreeMap<SecretId, GrantedValues> = BTreeMap::new();
         for file in files {
-            shown.entry(file.value.secret).or_default().push(file.held_value());
+            shown.entry(file.value.secret).or_default().0.push((file.grant, file.held_value()));
         }
         // The processes of a task that has lost the file may still have what they have read.
         for secret in self.maybe_read(task.id) {
@@ -200,7 +200,7 @@ impl<'a> ReportBuilder<'a> {
         for (secret, shown) in shown {
             let secret_holders = holders.remove(&secret).unwrap_or_default().into_iter();
             let (mut readers, mut holders): (Vec<_>, Vec<_>) =
-                secret_holders.partition(|holder| shown.contains(&holder.value));
+                secret_holders.partition(|holder| shown.is_current(holder.grant, holder.value));
             if !with_readers {
                 readers.clear();
             }
@@ -208,7 +208,7 @@ impl<'a> ReportBuilder<'a> {
             let checked = members.is_complete || !to_check.contains(&secret);
             if self.secret.is_some() || !holders.is_empty() || !checked {
                 reads.push(v1::SecretReads {
-                    shown: shown.iter().map(|value| self.version(*value).0).collect(),
+                    shown: shown.values().map(|value| self.version(value).0).collect(),
                     holders: self.list_holders(holders, &members),
                     readers: self.list_holders(readers, &members),
                     checked,
@@ -220,16 +220,18 @@ impl<'a> ReportBuilder<'a> {
     }
 
     fn is_up_to_date(&self, task: TaskId) -> bool {
-        self.tracker.readers.lock().table().is_up_to_date(task, |secret, value| {
-            self.view.files_of_secret(task, secret).any(|file| file.held_value() == value)
-        })
+        self.tracker
+            .readers
+            .lock()
+            .table()
+            .is_up_to_date(task, |secret| self.view.files_of_secret(task, secret).collect())
     }
 
     /// The secrets for which the task's processes have to be inspected.
     fn secrets_to_check(
         &self,
         task: TaskId,
-        shown: &BTreeMap<SecretId, Vec<HeldValue>>,
+        shown: &BTreeMap<SecretId, GrantedValues>,
         past: &PastFiles<'a>,
         with_readers: bool,
     ) -> BTreeSet<SecretId> {
@@ -268,12 +270,20 @@ impl<'a> ReportBuilder<'a> {
 
     /// The pod as a holder, if its last read was of a version that it no longer shows, and a
     /// container that made this read has exited. Without a record of the containers, one may have.
-    fn init_container(&self, task: &Task, secret: SecretId, shown: &[HeldValue]) -> Option<Holder> {
+    fn init_container(
+        &self,
+        task: &Task,
+        secret: SecretId,
+        shown: &GrantedValues,
+    ) -> Option<Holder> {
         task.pod()?;
-        let last = self.tracker.readers.lock().table().last_read(task.id, secret)?.clone();
-        if shown.contains(&last.value) {
-            return None;
-        }
+        let readers = self.tracker.readers.lock();
+        let (grant, last) = readers
+            .table()
+            .last_reads_by_grant(task.id, secret)
+            .find(|(grant, last)| !shown.is_current(*grant, last.value))?;
+        let last = last.clone();
+        drop(readers);
         let containers = self.tracker.opens.lock().containers(task.id, secret).cloned();
         if let Some(containers) = containers
             && !containers.iter().any(|container| self.tracker.workload_names.has_exited(container))
@@ -283,6 +293,7 @@ impl<'a> ReportBuilder<'a> {
         Some(Holder {
             process: ProcessId::UNKNOWN,
             value: last.value,
+            grant,
             kind: HoldKind::InitContainer,
             read_at: Some(last.at),
         })
@@ -312,7 +323,13 @@ impl<'a> ReportBuilder<'a> {
         let mut has_dead = false;
         self.search.visit(task, members, |process| {
             let mut add = |file: &ShownFile, value, kind| {
-                let holder = Holder { process, value, kind, read_at: Some(file.shown) };
+                let holder = Holder {
+                    process,
+                    value,
+                    grant: Some(file.grant),
+                    kind,
+                    read_at: Some(file.shown),
+                };
                 holders.entry(file.value.secret).or_default().push(holder);
             };
             let mut references = FileReferences::scan(process.pid, &past_names)?;
@@ -390,7 +407,12 @@ impl<'a> ReportBuilder<'a> {
     fn list_holders(&self, holders: Vec<Holder>, members: &TaskMembers) -> Vec<v1::Holder> {
         let mut groups: BTreeMap<(HoldKind, HeldValue), Vec<v1::Holder>> = BTreeMap::new();
         let limit = if self.has_room { MAX_LISTED_HOLDERS } else { 1 };
-        for Holder { process, value, kind, read_at } in holders {
+        let mut listed = BTreeSet::new();
+        for Holder { process, value, kind, read_at, .. } in holders {
+            // A process may have one value from several files.
+            if !listed.insert((process, value, kind)) {
+                continue;
+            }
             let group = groups.entry((kind, value)).or_default();
             if let Some(last) = group.get_mut(limit - 1) {
                 last.more += 1;

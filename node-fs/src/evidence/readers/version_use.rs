@@ -2,9 +2,9 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use keyhole_domain::{HoldKind, ReadPattern, SecretId, Timestamp};
+use keyhole_domain::{GrantId, HoldKind, ReadPattern, SecretId, Timestamp};
 use keyhole_view::cgroup::CgroupPath;
-use keyhole_view::readers::HeldValue;
+use keyhole_view::readers::{GrantedValues, HeldValue};
 
 use super::ReaderTracker;
 use super::report::open_file_holders;
@@ -71,15 +71,6 @@ impl ReaderTracker {
         search: &mut MemberSearch,
     ) -> (TaskMembers, VersionUse) {
         let view = updater.published_view().view().clone();
-        let files = |secret| view.files_of_secret(task.id, secret);
-        // The numbers decide, so that a restore does not restart every task.
-        let is_shown = |secret, value| match value {
-            HeldValue::Version { version, .. } => {
-                files(secret).any(|file| file.value.version == version)
-            }
-            HeldValue::Unrecorded => false,
-        };
-
         let current_members = search.members(task);
         // Outside a rollout only the health matters, and a census visits every secret of the task.
         if secrets.is_empty() {
@@ -90,32 +81,40 @@ impl ReaderTracker {
 
         let mut usage = VersionUse::default();
         for (&secret, pattern) in secrets {
+            let shown: GrantedValues = view.files_of_secret(task.id, secret).collect();
             let readers = self.readers.lock();
             let mut holders = readers.table().holders(task.id, secret, &census);
-            let last = readers.table().last_read(task.id, secret).map(|last| (last.value, last.at));
+            let last_at = readers.table().last_read(task.id, secret).map(|last| last.at);
+            let has_old_read = readers
+                .table()
+                .last_reads_by_grant(task.id, secret)
+                .any(|(grant, last)| !has_version(&shown, grant, last.value));
             drop(readers);
-            if let Some((_, at)) = last {
-                let first = self.opens.lock().first_open(task.id, secret);
-                usage.read_times.push([first.unwrap_or(at), at]);
-            }
             holders.extend(open_holders.remove(&secret).unwrap_or_default());
-            holders.retain(|holder| pattern.counts(holder.kind) && !is_shown(secret, holder.value));
+            holders.retain(|holder| {
+                pattern.counts(holder.kind) && !has_version(&shown, holder.grant, holder.value)
+            });
             usage.holders.extend(holders.iter().map(|holder| holder.process.pid));
-            match last {
-                Some((value, _)) if is_shown(secret, value) => {
-                    let opens = self.opens.lock();
-                    usage.readers.get_or_insert_default().extend(
-                        opens.all_containers(task.id, secret).into_iter().flatten().cloned(),
-                    );
-                }
+
+            let Some(last_at) = last_at else { continue };
+            let opens = self.opens.lock();
+            usage.read_times.push([opens.first_open(task.id, secret).unwrap_or(last_at), last_at]);
+            if has_old_read {
                 // A pod that restarts in place never reads a secret again that it has lost.
-                Some(_) => {
-                    usage.has_old_read |=
-                        pattern.counts(HoldKind::Read) && files(secret).next().is_some()
-                }
-                None => {}
+                usage.has_old_read |= pattern.counts(HoldKind::Read) && !shown.0.is_empty();
+            } else {
+                let containers = opens.all_containers(task.id, secret).into_iter().flatten();
+                usage.readers.get_or_insert_default().extend(containers.cloned());
             }
         }
         (current_members, usage)
     }
+}
+
+/// Only the numbers decide, so that a restore does not restart every task.
+fn has_version(shown: &GrantedValues, grant: Option<GrantId>, held: HeldValue) -> bool {
+    let HeldValue::Version { version: held, .. } = held else { return false };
+    shown
+        .expected(grant)
+        .any(|value| matches!(value, HeldValue::Version { version, .. } if version == held))
 }

@@ -183,7 +183,13 @@ impl Periods {
     ) -> impl Iterator<Item = Holder> {
         self.held(when, census).filter_map(move |period| {
             let kind = if period.until == Until::Exit { HoldKind::Variable } else { kind? };
-            Some(Holder { process, value: period.value, kind, read_at: Some(period.at) })
+            Some(Holder {
+                process,
+                value: period.value,
+                grant: None,
+                kind,
+                read_at: Some(period.at),
+            })
         })
     }
 }
@@ -212,7 +218,7 @@ struct ProcessMemory {
     first_child_read: Option<KernelMoment>,
 }
 
-/// The reads of one secret in one task.
+/// The reads of one secret through one grant in one task.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub(super) struct SecretHistory {
     pub(super) last: Option<LastRead>,
@@ -424,5 +430,5 @@ impl SecretHistory {
 }
 
 fn unrecorded_holder(process: ProcessId, kind: HoldKind) -> Holder {
-    Holder { process, value: HeldValue::Unrecorded, kind, read_at: None }
+    Holder { process, value: HeldValue::Unrecorded, grant: None, kind, read_at: None }
 }

@@ -11,12 +11,24 @@ struct FakeTask {
     parents: BTreeMap<u32, Option<u32>>,
     last_pid: u32,
     at: u64,
+    /// The file of the next reads.
+    source: ReadSource,
 }
 
 const TASK: TaskId = TaskId::MIN;
 const SECRET: SecretId = SecretId::MIN;
 /// The first process.
 const MAIN: u32 = 100;
+const CURRENT: GrantId = GrantId(1);
+const PREVIOUS: GrantId = GrantId(2);
+
+fn source(grant: GrantId, others: &[GrantId]) -> ReadSource {
+    ReadSource { grant: Some(grant), other_grants: others.to_vec() }
+}
+
+fn one_file(version: u64) -> GrantedValues {
+    GrantedValues(vec![(CURRENT, value(version))])
+}
 
 fn id(pid: u32) -> ProcessId {
     ProcessId { pid, start: 7 }
@@ -28,7 +40,13 @@ fn value(version: u64) -> HeldValue {
 
 impl FakeTask {
     fn new() -> Self {
-        Self { readers: Readers::default(), parents: [(MAIN, None)].into(), last_pid: MAIN, at: 0 }
+        Self {
+            readers: Readers::default(),
+            parents: [(MAIN, None)].into(),
+            last_pid: MAIN,
+            at: 0,
+            source: source(CURRENT, &[]),
+        }
     }
 
     fn moment(&self) -> KernelMoment {
@@ -65,8 +83,13 @@ impl FakeTask {
         let shown = Timestamp(version);
         let at = Timestamp(self.at);
         let read = Read { task: TASK, secret: SECRET, value: value(version), shown, at };
-        if !self.readers.try_record_repeat(&read, &process) {
-            self.readers.apply(&ReadersChange::Read(read, process, self.moment()));
+        if !self.readers.try_record_repeat(self.source.grant.unwrap(), &read, &process) {
+            self.readers.apply(&ReadersChange::Read(
+                self.source.clone(),
+                read,
+                process,
+                self.moment(),
+            ));
         }
     }
 
@@ -98,7 +121,7 @@ impl FakeTask {
     }
 
     fn is_up_to_date(&self, shown_version: u64) -> bool {
-        self.readers.is_up_to_date(TASK, |_, held| held == value(shown_version))
+        self.readers.is_up_to_date(TASK, |_| one_file(shown_version))
     }
 }
 
@@ -132,7 +155,7 @@ fn the_newest_read_of_a_process_counts_also_after_a_rollback() {
     assert_eq!(task.old_holders(), [(MAIN, HoldKind::Read)]);
     task.read(MAIN, 2);
     assert_eq!(task.old_holders(), []);
-    assert!(task.readers.holds_only(TASK, SECRET, &[value(2)]));
+    assert!(task.readers.holds_only(TASK, SECRET, &one_file(2)));
     task.read(MAIN, 1);
     assert_eq!(task.holders_of(value(2)), []);
     task.exit(MAIN);
@@ -215,7 +238,7 @@ fn lost_record_matters_until_each_older_process_has_read_or_exited() {
     let child = task.fork(MAIN);
     task.read(MAIN, 2);
     task.fork(MAIN);
-    assert!(!task.readers.holds_only(TASK, SECRET, &[value(2)]));
+    assert!(!task.readers.holds_only(TASK, SECRET, &one_file(2)));
     assert!(!task.is_up_to_date(2));
     assert_eq!(task.holders_of(HeldValue::Unrecorded), [(child, HoldKind::Fork)]);
     task.exit(child);
@@ -228,7 +251,12 @@ fn an_unknown_reader_keeps_each_version_until_its_task_ends() {
     for version in [1, 2] {
         let at = Timestamp(version);
         let read = Read { task: TASK, secret: SECRET, value: value(version), shown: at, at };
-        task.readers.apply(&ReadersChange::Read(read, Process::UNKNOWN, task.moment()));
+        task.readers.apply(&ReadersChange::Read(
+            task.source.clone(),
+            read,
+            Process::UNKNOWN,
+            task.moment(),
+        ));
     }
     assert_eq!(task.old_holders(), [(0, HoldKind::Read)]);
     task.readers.apply(&ReadersChange::Ended(TASK));
@@ -270,4 +298,28 @@ fn a_variable_outlasts_later_reads_also_in_a_daemon() {
     task.read_as(LAUNCHER_PROGRAM, successor, 2);
     task.exit(daemon);
     assert_eq!(task.old_holders(), []);
+}
+
+#[test]
+fn each_grant_is_judged_by_its_own_file() {
+    let mut task = FakeTask::new();
+    let is_current = |task: &mut FakeTask, current, previous| {
+        // A census forgets what nobody holds.
+        task.old_holders();
+        let files = GrantedValues(vec![(CURRENT, value(current)), (PREVIOUS, value(previous))]);
+        task.readers.holds_only(TASK, SECRET, &files)
+    };
+    task.read(MAIN, 2);
+    assert!(!is_current(&mut task, 3, 2), "it has version 2 as its current key");
+    task.source = source(PREVIOUS, &[CURRENT]);
+    task.read(MAIN, 1);
+    assert!(is_current(&mut task, 2, 1) && !is_current(&mut task, 3, 1));
+    task.source = source(CURRENT, &[PREVIOUS]);
+    task.read(MAIN, 3);
+    assert!(is_current(&mut task, 3, 1) && !is_current(&mut task, 3, 2));
+
+    task.source = source(CURRENT, &[]);
+    assert_eq!(task.old_holders(), [(MAIN, HoldKind::Read)]);
+    task.read(MAIN, 4);
+    assert_eq!(task.old_holders(), [], "any read replaces the value of a removed file");
 }
