@@ -159,7 +159,7 @@ fn health_request(
         .iter()
         .map(|id| (id.to_string(), patterns.get(id).copied().unwrap_or_default().to_record()));
     let restarted_by_nodes =
-        rollout.ordered_restarts().filter(|replica| replica.platform != Platform::Pod);
+        rollout.ordered_runs().filter(|replica| replica.platform != Platform::Pod);
     Some(v1::HealthQuestion {
         service: service.name.to_string(),
         change: rollout.change.revision.index,

@@ -75,7 +75,7 @@ pub struct Assessment {
 
 /// The inputs of one assessment.
 #[derive(Clone, Copy)]
-struct Inputs<'a> {
+struct Judge<'a> {
     state: &'a State,
     service: &'a Service,
     rollout: &'a Rollout,
@@ -93,33 +93,33 @@ pub fn assess(
     rollout: &Rollout,
     observed: &Observation,
 ) -> Assessment {
-    let inputs = Inputs::new(state, service, rollout, observed);
+    let judge = Judge::new(state, service, rollout, observed);
     let mut progress = rollout.progress.clone();
-    progress.skipped = inputs.skipped();
+    progress.skipped = judge.skipped();
     if progress.skipped < rollout.progress.skipped {
         progress.active_at = observed.now;
     }
-    inputs.track_first_run(&mut progress);
-    let faults = inputs.faults();
-    inputs.track_failure(&faults, &mut progress);
-    inputs.track_outage(&mut progress);
+    judge.track_first_run(&mut progress);
+    let faults = judge.faults();
+    judge.track_failure(&faults, &mut progress);
+    judge.track_outage(&mut progress);
     let phase = match state.blocking_mismatch(service) {
         Some(mismatch) => Phase::Held(*mismatch),
-        None => inputs.advance(&faults, &mut progress),
+        None => judge.advance(&faults, &mut progress),
     };
 
-    let is_settled = inputs.is_settled(&phase, &progress);
+    let is_settled = judge.is_settled(&phase, &progress);
     progress.is_dormant = is_settled && !progress.has_run;
     Assessment {
         is_finished: is_settled && !progress.is_dormant,
-        healthy: inputs.proven().count(),
-        outdated: inputs.pending().count(),
+        healthy: judge.proven().count(),
+        outdated: judge.pending().count(),
         progress,
         phase,
     }
 }
 
-impl<'a> Inputs<'a> {
+impl<'a> Judge<'a> {
     fn new(
         state: &'a State,
         service: &'a Service,
@@ -127,7 +127,7 @@ impl<'a> Inputs<'a> {
         observed: &'a Observation,
     ) -> Self {
         let spec = &service.spec;
-        let mut inputs = Self {
+        let mut judge = Self {
             state,
             service,
             rollout,
@@ -136,19 +136,19 @@ impl<'a> Inputs<'a> {
             is_notifying: false,
         };
         let mut running = state.tasks_of_service(service.id).running();
-        inputs.is_notifying = !spec.restarts()
+        judge.is_notifying = !spec.restarts()
             && spec.on_rotate().is_some()
-            && (inputs.pending().next().is_some()
+            && (judge.pending().next().is_some()
                 || running.any(|task| !observed.has_answered(task.node)));
-        inputs.monitor = spec.update.monitor(spec.restarts() || inputs.is_notifying);
-        inputs
+        judge.monitor = spec.update.monitor(spec.restarts() || judge.is_notifying);
+        judge
     }
 
     /// Whether nothing is left to do or to watch, except perhaps the service's first run.
     fn is_settled(self, phase: &Phase, progress: &RolloutProgress) -> bool {
         !matches!(phase, Phase::Held(_))
             && !progress.needs_attention()
-            && progress.restarts.is_empty()
+            && progress.steps.is_empty()
             && progress.skipped == 0
             && !self.observed.replicas.iter().any(|replica| self.is_canary(&replica.id))
             && self.observed.unresponsive.is_empty()

@@ -40,7 +40,7 @@ struct NextPoll {
     is_restarting: bool,
 }
 
-enum Step {
+enum PollOutcome {
     /// The rollout stays due, so that new restarts are ordered at once.
     Record(Box<RolloutUpdate>),
     Wait(NextPoll),
@@ -73,8 +73,8 @@ pub(crate) async fn lead_rollouts(manager: Arc<Manager>, by: Authorized<OwnWork>
         let mut updates = Vec::new();
         for observed in observe(&manager, &by, &due, Purpose::Advance).await {
             match advance(&manager, &by, &observed, &mut pods).await {
-                Some(Step::Record(update)) => updates.push(*update),
-                Some(Step::Wait(next)) => {
+                Some(PollOutcome::Record(update)) => updates.push(*update),
+                Some(PollOutcome::Wait(next)) => {
                     schedule.insert(observed.rollout.service, next);
                 }
                 None => {}
@@ -122,14 +122,14 @@ fn load_factor(state: &State, service: ServiceId) -> f64 {
     state.tasks_of_service(service).running().count() as f64 / TASKS_PER_INTERVAL
 }
 
-/// Assesses a rollout, replaces the pods that are due, and returns the next step.
+/// Assesses a rollout, replaces the pods that are due, and says what follows.
 /// `None` if a command has changed the rollout meanwhile.
 async fn advance(
     manager: &Manager,
     by: &Authorized<OwnWork>,
     observed: &ObservedRollout,
     pods: &mut PodRestarts,
-) -> Option<Step> {
+) -> Option<PollOutcome> {
     let ObservedRollout { rollout, observation, .. } = observed;
     let (assessment, is_paced, load_factor) = manager.view(by, |state| {
         let service = state.services().get(&rollout.service)?;
@@ -149,7 +149,7 @@ async fn advance(
             expected: rollout.index,
             progress: if is_finished { None } else { Some(progress) },
         };
-        return Some(Step::Record(update.into()));
+        return Some(PollOutcome::Record(update.into()));
     }
 
     let is_idle = observation.now.since(progress.active_at) > WATCH_PERIOD;
@@ -167,5 +167,5 @@ async fn advance(
         WATCH_INTERVAL
     };
     let at = Instant::now() + interval.mul_f64(1.0 + load_factor);
-    Some(Step::Wait(NextPoll { change: rollout.change.revision, at, is_restarting }))
+    Some(PollOutcome::Wait(NextPoll { change: rollout.change.revision, at, is_restarting }))
 }

@@ -99,7 +99,7 @@ pub(super) fn add_report(
     for v1::FailedOrder { order, why } in &report.failed_orders {
         let Some(order) = order else { continue };
         if let Some(own) = rollout
-            .ordered_restarts()
+            .ordered_runs()
             .find(|replica| replica.node == node && replica.task.as_str() == order.task)
         {
             seen.failed_restarts.push(FailedRestart {

@@ -82,8 +82,8 @@ pub use result::{RenderedResult, changed_results};
 pub use retained::{RetainedGrants, RunningTasks};
 pub use revocation::{Revocation, RevokedSecret};
 pub use rollout::{
-    ChangedSecret, Finding, FindingKind, OwnerRef, Platform, ReplicaRef, Restart, Rollout,
-    RolloutChange, RolloutProgress, RolloutUpdate, ServiceFailure,
+    ChangedSecret, Finding, FindingKind, OwnerRef, Platform, ReplicaRef, Rollout, RolloutChange,
+    RolloutProgress, RolloutUpdate, ServiceFailure, Step,
 };
 pub use rotation::{Credential, CredentialStatus, Rotation, RotationRequest, SourceStep};
 pub use row::{Row, RowKey};

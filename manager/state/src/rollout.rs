@@ -66,7 +66,7 @@ pub struct ChangedSecret {
 pub struct RolloutProgress {
     /// The current batch. It survives a new change, so that a second bad value hits the same
     /// replicas.
-    pub restarts: Vec<Restart>,
+    pub steps: Vec<Step>,
     /// Why no further replica is restarted.
     pub pause: Option<Finding>,
     /// What a change has broken.
@@ -124,9 +124,9 @@ pub struct OwnerRef {
     pub name: String,
 }
 
-/// A restart or a notification whose result is not yet proven healthy.
+/// The restart or notification of one replica.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub struct Restart {
+pub struct Step {
     /// The run that is replaced or notified.
     pub replica: ReplicaRef,
     /// Only a task that was claimed after this log index can be a successor under another name.
@@ -183,7 +183,7 @@ pub struct ServiceFailure {
     pub finding: Finding,
     /// The replicas that have to run again before the service counts as healthy.
     pub lost: Vec<ReplicaRef>,
-    /// As in [`Restart`], for the successors of `lost`.
+    /// As in [`Step`], for the successors of `lost`.
     pub since: u64,
 }
 
@@ -233,12 +233,12 @@ impl Rollout {
     }
 
     /// The runs that are to be replaced for the latest change.
-    pub fn ordered_restarts(&self) -> impl Iterator<Item = &ReplicaRef> {
+    pub fn ordered_runs(&self) -> impl Iterator<Item = &ReplicaRef> {
         self.progress
-            .restarts
+            .steps
             .iter()
-            .filter(|restart| restart.change == self.change.revision.index)
-            .map(|restart| &restart.replica)
+            .filter(|step| step.change == self.change.revision.index)
+            .map(|step| &step.replica)
     }
 }
 
@@ -269,7 +269,7 @@ impl RolloutProgress {
             || self.is_dormant
             || self.awaited().any(|replica| replica.owner.is_some())
             || !self.down_before.is_empty()
-            || self.restarts.iter().any(|restart| restart.first_read_millis.is_some())
+            || self.steps.iter().any(|step| step.first_read_millis.is_some())
             || findings.any(|finding| {
                 finding.kind == FindingKind::FirstRunFailed || finding.replica.owner.is_some()
             })
@@ -278,7 +278,7 @@ impl RolloutProgress {
     /// The replicas that need a successor: those of the batch, and the lost ones.
     pub fn awaited(&self) -> impl Iterator<Item = &ReplicaRef> {
         let lost = self.failure.iter().flat_map(|failure| &failure.lost);
-        self.restarts.iter().map(|restart| &restart.replica).chain(lost)
+        self.steps.iter().map(|step| &step.replica).chain(lost)
     }
 
     /// Whether the rollout is paused, or the service has failed.

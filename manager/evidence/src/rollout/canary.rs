@@ -93,8 +93,7 @@ impl CanaryJudge<'_> {
         canary: &CanaryTask,
         reports: &Reports,
     ) -> CanaryVerdict {
-        let rollout =
-            self.rollouts.iter().find(|report| report.inputs.service.id == canary.service);
+        let rollout = self.rollouts.iter().find(|report| report.judge.service.id == canary.service);
         let Some((rollout, service)) = rollout.zip(self.viewer.service(canary.service)) else {
             return Failed("the service of a canary is gone, or outside your scope".to_owned());
         };
@@ -112,7 +111,7 @@ impl CanaryJudge<'_> {
         );
         let subject = Subject { secret, version: version.version, rollout, location };
 
-        let has_exited = rollout.inputs.observed.exits.iter().any(|exit| {
+        let has_exited = rollout.judge.observed.exits.iter().any(|exit| {
             exit.id.task == canary.task
                 && exit.receipt.revision.index >= version.index
                 && !matches!(exit.status, ExitStatus::Stopped | ExitStatus::Code(0))
@@ -140,7 +139,7 @@ impl CanaryJudge<'_> {
         task: &Task,
         reports: &'r Reports,
     ) -> Option<CanaryReads<'r>> {
-        let grants = subject.rollout.inputs.service.grants_of(task.id);
+        let grants = subject.rollout.judge.service.grants_of(task.id);
         let mut found: Option<CanaryReads<'_>> = None;
         for carrier in self.viewer.state.secret_and_results(subject.secret.id) {
             let unpinned =
@@ -172,7 +171,7 @@ impl CanaryJudge<'_> {
 
     fn read_timeout(&self, subject: &Subject<'_>) -> Duration {
         let timeout = self.soak_time.max(MIN_READ_TIMEOUT);
-        if subject.rollout.inputs.service.spec.restarts() {
+        if subject.rollout.judge.service.spec.restarts() {
             timeout.saturating_add(RESTART_TIMEOUT)
         } else {
             timeout
@@ -206,7 +205,7 @@ impl CanaryJudge<'_> {
         let overtime =
             self.waited.saturating_sub(self.read_timeout(subject)).saturating_sub(self.soak_time);
         let is_late = overtime >= INCONCLUSIVE_TIMEOUT;
-        if reads.is_incomplete || !rollout.inputs.observed.has_answered(task.node) {
+        if reads.is_incomplete || !rollout.judge.observed.has_answered(task.node) {
             return pending_unless(
                 is_late,
                 format!("cannot assess {location}, because its node does not respond"),
@@ -214,7 +213,7 @@ impl CanaryJudge<'_> {
         }
         let oldest =
             reads.readers.iter().rev().max_by_key(|reader| reader.age.map(|age| age.as_secs()));
-        let Some((reader, replica)) = oldest.zip(rollout.inputs.replicas_of(task.id).next()) else {
+        let Some((reader, replica)) = oldest.zip(rollout.judge.replicas_of(task.id).next()) else {
             return self.judge_unread(subject, reads);
         };
 

@@ -9,7 +9,7 @@ use keyhole_state::{
 
 use super::successors::{Occupant, is_same_run};
 use super::{
-    Exit, ExitStatus, Health, Inputs, RECOVERY_PERIOD, Receipt, Replica, WATCH_PERIOD, finding,
+    Exit, ExitStatus, Health, Judge, RECOVERY_PERIOD, Receipt, Replica, WATCH_PERIOD, finding,
 };
 
 /// This many exits count as a crash loop.
@@ -55,7 +55,7 @@ impl ExitStatus {
     }
 }
 
-impl<'a> Inputs<'a> {
+impl<'a> Judge<'a> {
     /// The faults that are neither resolved nor dismissed, oldest first.
     pub(super) fn faults(self) -> Vec<Fault<'a>> {
         let exits = self.observed.exits.iter().filter_map(|exit| self.exit_fault(exit));
@@ -93,9 +93,8 @@ impl<'a> Inputs<'a> {
     fn exit_fault(self, exit: &'a Exit) -> Option<Fault<'a>> {
         let received = self.last_received_change(exit.receipt, exit.started_at)?;
         let change = self.rollout.broken_by(&exit.id).unwrap_or(received);
-        let mut restarts = self.rollout.progress.restarts.iter();
-        if self.service.spec.restarts()
-            && restarts.any(|restart| is_same_run(&restart.replica, &exit.id))
+        let mut restarts = self.rollout.progress.steps.iter();
+        if self.service.spec.restarts() && restarts.any(|step| is_same_run(&step.replica, &exit.id))
         {
             return None;
         }
@@ -177,7 +176,7 @@ impl<'a> Inputs<'a> {
         let progress = &self.rollout.progress;
         // A successor may fail its checks while it starts. `PROGRESS_TIMEOUT` covers that case.
         let may_be_starting =
-            !progress.restarts.is_empty() && progress.pause.is_none() && started_at > change.at;
+            !progress.steps.is_empty() && progress.pause.is_none() && started_at > change.at;
         let became_unhealthy = self.health(replica) == Health::Unhealthy
             && health_since >= change.at
             && health_since.since(receipt.at) <= WATCH_PERIOD;
@@ -262,7 +261,7 @@ impl<'a> Inputs<'a> {
             progress.judged_until = self.observed.now;
             // A paused batch would wait forever for the successors.
             if progress.pause.take().is_some() {
-                progress.restarts.clear();
+                progress.steps.clear();
             }
         }
         if let Some(failure) = &mut progress.failure {

@@ -5,7 +5,7 @@
 use keyhole_domain::ValueKey;
 use keyhole_state::{RolloutChange, RolloutProgress};
 
-use super::{Exit, ExitStatus, Inputs, RECOVERY_PERIOD, Replica};
+use super::{Exit, ExitStatus, Judge, RECOVERY_PERIOD, Replica};
 
 impl Replica {
     pub(super) fn runs_with_change(&self) -> bool {
@@ -13,7 +13,7 @@ impl Replica {
     }
 }
 
-impl<'a> Inputs<'a> {
+impl<'a> Judge<'a> {
     /// Lets the watch begin again with the service's first run.
     pub(super) fn track_first_run(self, progress: &mut RolloutProgress) {
         let change = &self.rollout.change;

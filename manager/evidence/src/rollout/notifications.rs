@@ -6,12 +6,12 @@
 
 use std::cmp::Reverse;
 
-use keyhole_state::{Finding, FindingKind, Platform, Restart, RolloutProgress};
+use keyhole_state::{Finding, FindingKind, Platform, RolloutProgress, Step};
 
 use super::successors::{Occupant, is_same_run};
-use super::{ExitStatus, Health, Inputs, Replica, finding};
+use super::{ExitStatus, Health, Judge, Replica, finding};
 
-impl<'a> Inputs<'a> {
+impl<'a> Judge<'a> {
     /// Why a notified replica does not let the others follow yet.
     pub(super) fn watch_notified(self, replica: &Replica) -> Option<Finding> {
         let waited = replica.observed_at.since(replica.receipt.at);
@@ -43,9 +43,9 @@ impl<'a> Inputs<'a> {
     /// Whether an entry can leave the batch. `kept` are the entries before it that stay.
     pub(super) fn is_notification_over(
         self,
-        entry: &Restart,
+        entry: &Step,
         occupant: Occupant<'_>,
-        kept: &[Restart],
+        kept: &[Step],
     ) -> bool {
         let slot = &entry.replica;
         if let Some(replica) = occupant.replica().filter(|replica| self.needs_update(replica)) {
@@ -96,7 +96,7 @@ impl<'a> Inputs<'a> {
             pending.retain(|replica| self.is_canary(&replica.id));
             return pending;
         }
-        if !progress.restarts.is_empty() {
+        if !progress.steps.is_empty() {
             return Vec::new();
         }
         if pending.iter().all(|replica| self.is_down(replica)) {

@@ -4,7 +4,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
 use keyhole_domain::{NodeId, Revision, TaskId, Timestamp, ValueKey};
-use keyhole_state::{OwnerRef, Platform, ReplicaRef, Restart};
+use keyhole_state::{OwnerRef, Platform, ReplicaRef, Step};
 
 /// The result of one poll.
 #[derive(Debug, Clone, Default)]
@@ -69,11 +69,9 @@ impl Observation {
     }
 
     /// Whether the pod's owner is replacing it by itself.
-    pub fn is_rolling(&self, restart: &Restart) -> bool {
-        restart.replica.platform == Platform::Pod
-            && self
-                .owner(&restart.replica)
-                .is_some_and(|(_, owner)| owner.rolled_for >= restart.change)
+    pub fn is_rolling(&self, step: &Step) -> bool {
+        step.replica.platform == Platform::Pod
+            && self.owner(&step.replica).is_some_and(|(_, owner)| owner.rolled_for >= step.change)
     }
 
     pub fn owner<'a>(&'a self, pod: &ReplicaRef) -> Option<(&'a OwnerRef, &'a Owner)> {

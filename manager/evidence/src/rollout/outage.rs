@@ -2,9 +2,9 @@
 
 use keyhole_state::{ChangedSecret, Platform, RolloutProgress};
 
-use super::{Health, Inputs, Replica};
+use super::{Health, Judge, Replica};
 
-impl Inputs<'_> {
+impl Judge<'_> {
     /// Remembers the outage, because its evidence goes with the restarted replicas.
     pub(super) fn track_outage(self, progress: &mut RolloutProgress) {
         if !self.observed.unresponsive.is_empty() {

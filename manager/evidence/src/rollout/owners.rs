@@ -4,14 +4,14 @@
 
 use std::time::Duration;
 
-use keyhole_state::{Finding, FindingKind, OwnerRef, ReplicaRef, Restart, RolloutProgress};
+use keyhole_state::{Finding, FindingKind, OwnerRef, ReplicaRef, RolloutProgress, Step};
 
-use super::{Health, Inputs, Replica, finding};
+use super::{Health, Judge, Replica, finding};
 
 /// A new pod has its volume within this time, unless it finds no machine.
 const SCHEDULING_TIMEOUT: Duration = Duration::from_secs(30);
 
-impl<'a> Inputs<'a> {
+impl<'a> Judge<'a> {
     fn pods_of(self, owner: &'a OwnerRef) -> impl Iterator<Item = &'a Replica> {
         self.observed.replicas.iter().filter(move |pod| pod.id.owner.as_deref() == Some(owner))
     }
@@ -30,24 +30,24 @@ impl<'a> Inputs<'a> {
     }
 
     /// Whether a roll has yet to bring its new pod, although the old one makes up the number.
-    pub(super) fn awaits_roll(self, restart: &Restart) -> bool {
-        let Some((id, _)) = self.observed.owner(&restart.replica) else { return false };
-        self.observed.is_rolling(restart)
+    pub(super) fn awaits_roll(self, step: &Step) -> bool {
+        let Some((id, _)) = self.observed.owner(&step.replica) else { return false };
+        self.observed.is_rolling(step)
             && self.pods_of(id).any(|pod| pod.started_at < self.rollout.change.at)
-            && restart.change == self.rollout.change.revision.index
+            && step.change == self.rollout.change.revision.index
     }
 
     /// The pod that the roll for an earlier change has started, if it has not become ready.
-    pub(super) fn stuck_new_pod(self, restart: &Restart) -> Option<&'a Replica> {
+    pub(super) fn stuck_new_pod(self, step: &Step) -> Option<&'a Replica> {
         if self.rollout.change.is_canary
-            || restart.change == self.rollout.change.revision.index
-            || !self.observed.is_rolling(restart)
+            || step.change == self.rollout.change.revision.index
+            || !self.observed.is_rolling(step)
         {
             return None;
         }
-        let (id, _) = self.observed.owner(&restart.replica)?;
+        let (id, _) = self.observed.owner(&step.replica)?;
         self.pods_of(id).find(|pod| {
-            pod.id.task != restart.replica.task
+            pod.id.task != step.replica.task
                 && (pod.health != Health::Healthy || self.has_failed(&pod.id))
         })
     }

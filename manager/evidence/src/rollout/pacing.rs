@@ -4,16 +4,16 @@ use std::cmp::Reverse;
 use std::collections::BTreeSet;
 use std::time::Duration;
 
-use keyhole_state::{Finding, FindingKind, Platform, ReplicaRef, Restart, RolloutProgress};
+use keyhole_state::{Finding, FindingKind, Platform, ReplicaRef, RolloutProgress, Step};
 
 use super::faults::Fault;
 use super::successors::Occupant;
-use super::{ExitStatus, FailedRestart, Health, Inputs, PROGRESS_TIMEOUT, Phase, Replica, finding};
+use super::{ExitStatus, FailedRestart, Health, Judge, PROGRESS_TIMEOUT, Phase, Replica, finding};
 
 /// Bounds the size of a rollout's row, and of a request to the nodes.
 const MAX_BATCH: usize = 1024;
 
-impl<'a> Inputs<'a> {
+impl<'a> Judge<'a> {
     /// Updates the batch, pauses the rollout or begins further restarts, and returns its phase.
     pub(super) fn advance(self, faults: &[Fault<'_>], progress: &mut RolloutProgress) -> Phase {
         self.restart_crashed(faults, progress);
@@ -22,7 +22,7 @@ impl<'a> Inputs<'a> {
         let obstacle = obstacles.into_iter().min_by_key(|obstacle| obstacle.kind);
         let fatal_finding = self.fatal_finding(faults, obstacle.as_ref(), progress);
 
-        let has_work = !progress.restarts.is_empty() || self.pending().next().is_some();
+        let has_work = !progress.steps.is_empty() || self.pending().next().is_some();
         // The replicas of a node that is offline may still need their restart.
         let may_have_work = self.service.spec.on_rotate().is_some()
             && (progress.skipped > 0 || !self.observed.unresponsive.is_empty());
@@ -35,10 +35,8 @@ impl<'a> Inputs<'a> {
             self.fill_batch(obstacle.is_none(), progress);
         }
 
-        let stopping = progress
-            .restarts
-            .first()
-            .map(|restart| finding(&restart.replica, FindingKind::Stopping, None));
+        let stopping =
+            progress.steps.first().map(|step| finding(&step.replica, FindingKind::Stopping, None));
         match (
             progress.pause.clone().or(fatal_finding),
             obstacle.or(stopping),
@@ -64,19 +62,19 @@ impl<'a> Inputs<'a> {
         twice.min(PROGRESS_TIMEOUT).max(self.monitor)
     }
 
-    fn order_for(self, replica: &Replica) -> Restart {
+    fn order_for(self, replica: &Replica) -> Step {
         let first_read_millis =
             replica.first_read_after.and_then(|time| time.as_millis().try_into().ok());
-        Restart { first_read_millis, ..self.new_restart(&replica.id) }
+        Step { first_read_millis, ..self.new_restart(&replica.id) }
     }
 
-    fn new_restart(self, replica: &ReplicaRef) -> Restart {
+    fn new_restart(self, replica: &ReplicaRef) -> Step {
         let mut replica = replica.clone();
         // The replacement of a canary pod would get the current version.
         if replica.platform == Platform::Pod && self.is_canary(&replica) {
             replica.platform = Platform::Supervised;
         }
-        Restart {
+        Step {
             replica,
             since: self.state.index(),
             change: self.rollout.change.revision.index,
@@ -96,114 +94,112 @@ impl<'a> Inputs<'a> {
                 && (fault.change.is_canary || self.service.spec.on_rotate().is_some())
                 && (fault.predates_change() || !self.is_from_unit(exit))
                 && progress.pause.is_none()
-                && progress.restarts.len() < MAX_BATCH
-                && !progress.restarts.iter().any(|restart| restart.replica.is_same_slot(&exit.id))
+                && progress.steps.len() < MAX_BATCH
+                && !progress.steps.iter().any(|step| step.replica.is_same_slot(&exit.id))
             {
-                progress.restarts.push(self.new_restart(&exit.id));
+                progress.steps.push(self.new_restart(&exit.id));
             }
         }
     }
 
     pub(super) fn occupants_of_batch(self, progress: &RolloutProgress) -> Vec<Occupant<'a>> {
-        self.occupants(progress.restarts.iter().map(|restart| (&restart.replica, restart.since)))
+        self.occupants(progress.steps.iter().map(|step| (&step.replica, step.since)))
     }
 
     /// Returns what the batch is waiting for. A batch completes as a whole, because successors
     /// without a stable name are interchangeable.
     fn update_batch(self, progress: &mut RolloutProgress) -> Vec<Finding> {
-        if progress.restarts.is_empty() {
+        if progress.steps.is_empty() {
             return Vec::new();
         }
         let mut obstacles = Vec::new();
-        for restart in &mut progress.restarts {
-            if let Some(pod) = self.stuck_new_pod(restart) {
-                *restart = self.order_for(pod);
+        for step in &mut progress.steps {
+            if let Some(pod) = self.stuck_new_pod(step) {
+                *step = self.order_for(pod);
             }
         }
         let occupants = self.occupants_of_batch(progress);
-        for (mut restart, occupant) in
-            std::mem::take(&mut progress.restarts).into_iter().zip(occupants)
-        {
+        for (mut step, occupant) in std::mem::take(&mut progress.steps).into_iter().zip(occupants) {
             let is_obsolete = if self.service.spec.restarts() {
-                self.is_obsolete(&restart, occupant)
+                self.is_obsolete(&step, occupant)
             } else {
-                self.is_notification_over(&restart, occupant, &progress.restarts)
+                self.is_notification_over(&step, occupant, &progress.steps)
             };
             if !is_obsolete {
-                obstacles.extend(self.update_restart(&mut restart, occupant));
-                progress.restarts.push(restart);
+                obstacles.extend(self.update_restart(&mut step, occupant));
+                progress.steps.push(step);
             }
         }
         if obstacles.is_empty() {
-            progress.restarts.clear();
+            progress.steps.clear();
             progress.active_at = self.observed.now;
         }
         obstacles
     }
 
-    fn failed_order(self, restart: &Restart) -> Option<&'a FailedRestart> {
-        let ReplicaRef { task, run, .. } = &restart.replica;
+    fn failed_order(self, step: &Step) -> Option<&'a FailedRestart> {
+        let ReplicaRef { task, run, .. } = &step.replica;
         self.observed.failed_restarts.iter().find(|order| order.task == *task && order.run == *run)
     }
 
     /// Why a restart has failed. A node that has just lost its manager starts a task with the values
     /// that it has cached. That run says nothing about the change, so the next one decides.
-    fn restart_error(self, restart: &Restart) -> Option<&'a String> {
+    fn restart_error(self, step: &Step) -> Option<&'a String> {
         let change = &self.rollout.change;
-        let has_missed_change = self.last_exit(&restart.replica).is_some_and(|exit| {
-            exit.id.run != restart.replica.run
+        let has_missed_change = self.last_exit(&step.replica).is_some_and(|exit| {
+            exit.id.run != step.replica.run
                 && exit.started_at > change.at
                 && exit.receipt.revision < change.revision
                 && !exit.can_start
         });
-        if has_missed_change { None } else { self.failed_order(restart)?.reason.as_ref() }
+        if has_missed_change { None } else { self.failed_order(step)?.reason.as_ref() }
     }
 
     /// Whether a restart can leave the batch. A restart that a node may be executing cannot be
     /// cancelled, but a refused one can.
-    fn is_obsolete(self, restart: &Restart, occupant: Occupant<'_>) -> bool {
+    fn is_obsolete(self, step: &Step, occupant: Occupant<'_>) -> bool {
         match occupant {
             // It still serves, and may have the very version to which the new change returns.
-            Occupant::Original(_) if self.observed.is_rolling(restart) => {
-                restart.change != self.rollout.change.revision.index
+            Occupant::Original(_) if self.observed.is_rolling(step) => {
+                step.change != self.rollout.change.revision.index
             }
-            Occupant::Original(replica) => !replica.is_outdated && restart.refusal.is_some(),
+            Occupant::Original(replica) => !replica.is_outdated && step.refusal.is_some(),
             // A healthy successor leaves the batch, and is restarted for the next change like any
             // other replica.
             Occupant::Successor(replica) => {
-                restart.change != self.rollout.change.revision.index
+                step.change != self.rollout.change.revision.index
                     && replica.id.has_stable_name()
                     && self.needs_update(replica)
                     && self.unproven(replica).is_none()
             }
-            Occupant::Nobody if self.is_unwanted(&restart.replica) => !self.awaits_roll(restart),
+            Occupant::Nobody if self.is_unwanted(&step.replica) => !self.awaits_roll(step),
             Occupant::Nobody => {
-                restart.replica.has_stable_name()
-                    && (self.failed_order(restart).is_some_and(|order| order.reason.is_none())
-                        || self.is_shut_down(restart)
-                        || !self.state.nodes().contains_key(&restart.replica.node))
+                step.replica.has_stable_name()
+                    && (self.failed_order(step).is_some_and(|order| order.reason.is_none())
+                        || self.is_shut_down(step)
+                        || !self.state.nodes().contains_key(&step.replica.node))
             }
         }
     }
 
     /// Whether somebody has stopped the successor, and no replica is left that could follow it.
-    fn is_shut_down(self, restart: &Restart) -> bool {
+    fn is_shut_down(self, step: &Step) -> bool {
         self.pending().next().is_none()
             && self.observed.unresponsive.is_empty()
-            && self.last_exit(&restart.replica).is_some_and(|exit| {
+            && self.last_exit(&step.replica).is_some_and(|exit| {
                 exit.status == ExitStatus::Stopped
-                    && exit.id.run != restart.replica.run
+                    && exit.id.run != step.replica.run
                     && exit.started_at > self.rollout.change.at
             })
     }
 
     /// Adapts a restart to the latest change, and returns what it is waiting for.
-    fn update_restart(self, restart: &mut Restart, occupant: Occupant<'_>) -> Option<Finding> {
+    fn update_restart(self, step: &mut Step, occupant: Occupant<'_>) -> Option<Finding> {
         let change = self.rollout.change.revision.index;
         // Only a new change restarts a successor, so one that stays outdated cannot cause a loop.
-        if restart.change != change
+        if step.change != change
             && self.observed.unresponsive.is_empty()
-            && self.observed.has_answered(restart.replica.node)
+            && self.observed.has_answered(step.replica.node)
         {
             // A crashed pod holds no version, but its kubelet may wait five minutes to try the new one.
             let is_due = |replica: &&Replica| {
@@ -211,45 +207,44 @@ impl<'a> Inputs<'a> {
                     || (replica.id.platform == Platform::Pod && replica.health == Health::Unhealthy)
             };
             if let Some(replica) = occupant.replica().filter(is_due) {
-                *restart = self.order_for(replica);
+                *step = self.order_for(replica);
                 return Some(finding(&replica.id, FindingKind::Stopping, None));
             }
             // In a crash loop, the node forgets the exit of the run that it had notified.
             if let Occupant::Nobody = occupant
                 && !self.service.spec.restarts()
-                && let Some(exit) = self.last_exit(&restart.replica)
+                && let Some(exit) = self.last_exit(&step.replica)
             {
-                restart.replica = exit.id.clone();
+                step.replica = exit.id.clone();
             }
-            restart.change = change;
-            restart.refusal = None;
+            step.change = change;
+            step.refusal = None;
         }
 
         // The managers may have lost the right to evict.
         if let Occupant::Original(replica) = occupant
-            && (restart.replica.platform, replica.id.platform)
-                == (Platform::Pod, Platform::Supervised)
+            && (step.replica.platform, replica.id.platform) == (Platform::Pod, Platform::Supervised)
             && self.observed.is_without_pod_rights
         {
-            *restart = self.order_for(replica);
+            *step = self.order_for(replica);
         }
         // A budget also protects the pods that serve nobody, and would keep the repair from them.
         if let Occupant::Original(replica) = occupant
-            && restart.replica.platform == Platform::Pod
-            && restart.refusal.is_some()
+            && step.replica.platform == Platform::Pod
+            && step.refusal.is_some()
             && matches!(replica.health, Health::Unhealthy | Health::Starting)
         {
-            *restart = self.order_for(replica);
-            restart.replica.platform = Platform::Supervised;
+            *step = self.order_for(replica);
+            step.replica.platform = Platform::Supervised;
         }
-        self.observe_restart(restart, occupant)
+        self.observe_restart(step, occupant)
     }
 
-    /// Returns what a restart is waiting for. A failure is also recorded in `restart.refusal`.
-    fn observe_restart(self, restart: &mut Restart, occupant: Occupant<'_>) -> Option<Finding> {
-        match (occupant, self.restart_error(restart)) {
+    /// Returns what a restart is waiting for. A failure is also recorded in `step.refusal`.
+    fn observe_restart(self, step: &mut Step, occupant: Occupant<'_>) -> Option<Finding> {
+        match (occupant, self.restart_error(step)) {
             (Occupant::Successor(replica), _) if replica.health == Health::Healthy => {
-                self.watch_successor(restart, replica)
+                self.watch_successor(step, replica)
             }
             (Occupant::Successor(replica), None) => self.unproven(replica),
             (Occupant::Original(replica), None)
@@ -258,34 +253,34 @@ impl<'a> Inputs<'a> {
                 self.watch_notified(replica)
             }
             (_, Some(error)) => {
-                restart.refusal = Some(error.clone());
-                Some(finding(&restart.replica, FindingKind::RestartFailed, Some(error.clone())))
+                step.refusal = Some(error.clone());
+                Some(finding(&step.replica, FindingKind::RestartFailed, Some(error.clone())))
             }
-            (Occupant::Original(_), None) if self.observed.is_rolling(restart) => {
+            (Occupant::Original(_), None) if self.observed.is_rolling(step) => {
                 let detail = "it runs until its Deployment has a new pod that is ready".to_owned();
-                Some(finding(&restart.replica, FindingKind::Stopping, Some(detail)))
+                Some(finding(&step.replica, FindingKind::Stopping, Some(detail)))
             }
             (Occupant::Original(_), None) => {
-                let kind = if restart.refusal.is_some() {
+                let kind = if step.refusal.is_some() {
                     FindingKind::Refused
                 } else {
                     FindingKind::Stopping
                 };
-                Some(finding(&restart.replica, kind, restart.refusal.clone()))
+                Some(finding(&step.replica, kind, step.refusal.clone()))
             }
             (Occupant::Nobody, None) => {
-                let detail = (!self.observed.has_answered(restart.replica.node))
+                let detail = (!self.observed.has_answered(step.replica.node))
                     .then(|| "its node does not answer".to_owned());
-                Some(finding(&restart.replica, FindingKind::Missing, detail))
+                Some(finding(&step.replica, FindingKind::Missing, detail))
             }
         }
     }
 
-    fn watch_successor(self, restart: &Restart, successor: &Replica) -> Option<Finding> {
+    fn watch_successor(self, step: &Step, successor: &Replica) -> Option<Finding> {
         if successor.is_outdated {
             return Some(finding(&successor.id, FindingKind::Unread, None));
         }
-        let timeout = self.read_timeout(restart.first_read_millis.map(Duration::from_millis));
+        let timeout = self.read_timeout(step.first_read_millis.map(Duration::from_millis));
         if !successor.has_read && successor.observed_at.since(successor.started_at) < timeout {
             let detail = "it has not read the new version yet".to_owned();
             return Some(finding(&successor.id, FindingKind::Monitored, Some(detail)));
@@ -339,7 +334,7 @@ impl<'a> Inputs<'a> {
             // A unit has no health while it stops.
             let is_stopping = replica.health == Health::Unknown
                 && self.needs_update(replica)
-                && progress.restarts.iter().any(|restart| restart.replica == replica.id);
+                && progress.steps.iter().any(|step| step.replica == replica.id);
             if is_obstacle && is_stopping {
                 obstacles.push(Finding { kind: FindingKind::Stopping, ..unproven });
             } else if is_obstacle {
@@ -352,7 +347,7 @@ impl<'a> Inputs<'a> {
     /// Whether neither Keyhole nor a restart policy will start a unit or container.
     fn stays_down(self, replica: &ReplicaRef, progress: &RolloutProgress) -> bool {
         self.service.spec.on_rotate().is_none()
-            && progress.restarts.is_empty()
+            && progress.steps.is_empty()
             && self.last_exit(replica).is_some_and(|exit| exit.can_start)
     }
 
@@ -415,8 +410,8 @@ impl<'a> Inputs<'a> {
         } else {
             self.next_notifications(pending, progress)
         };
-        for replica in next.into_iter().take(MAX_BATCH.saturating_sub(progress.restarts.len())) {
-            progress.restarts.push(self.order_for(replica));
+        for replica in next.into_iter().take(MAX_BATCH.saturating_sub(progress.steps.len())) {
+            progress.steps.push(self.order_for(replica));
             progress.active_at = self.observed.now;
         }
     }
@@ -435,7 +430,7 @@ impl<'a> Inputs<'a> {
             |health| pending.iter().copied().filter(move |replica| self.health(replica) == health);
         let down = pending.iter().copied().filter(|replica| self.is_down(replica));
         let size = self.service.spec.update.batch_size();
-        let may_begin = progress.restarts.is_empty() && self.observed.unresponsive.is_empty();
+        let may_begin = progress.steps.is_empty() && self.observed.unresponsive.is_empty();
         if self.rollout.change.is_urgent {
             pending.iter().copied().filter(|replica| replica.health != Health::Unknown).collect()
         } else if !may_begin || down.clone().next().is_some() {

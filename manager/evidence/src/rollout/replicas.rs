@@ -5,7 +5,7 @@
 use keyhole_state::{ReplicaRef, Rollout, Service, State};
 
 use super::successors::Occupant;
-use super::{Exit, ExitStatus, Health, Inputs, Observation, Phase, Replica, assess};
+use super::{Exit, ExitStatus, Health, Judge, Observation, Phase, Replica, assess};
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum ReplicaState {
@@ -42,17 +42,17 @@ pub fn replica_statuses(
     rollout: &Rollout,
     observed: &Observation,
 ) -> Vec<ReplicaStatus> {
-    let inputs = Inputs::new(state, service, rollout, observed);
+    let judge = Judge::new(state, service, rollout, observed);
     let mut statuses = Vec::new();
     for replica in &observed.replicas {
-        let state = inputs.running_state(replica);
+        let state = judge.running_state(replica);
         statuses.push(ReplicaStatus {
             id: replica.id.clone(),
             state,
             detail: replica.detail.clone(),
         });
     }
-    for exit in observed.exits.iter().filter(|exit| inputs.is_down_after_crash(exit)) {
+    for exit in observed.exits.iter().filter(|exit| judge.is_down_after_crash(exit)) {
         set_state(&mut statuses, &exit.id, ReplicaState::Failed, Some(exit.status.to_string()));
     }
     if rollout.is_idle() {
@@ -62,13 +62,13 @@ pub fn replica_statuses(
     let assessment = assess(state, service, rollout, observed);
     let progress = &assessment.progress;
     if let Some(failure) = &progress.failure {
-        for (lost, occupant) in failure.lost.iter().zip(inputs.occupants_of_lost(failure)) {
+        for (lost, occupant) in failure.lost.iter().zip(judge.occupants_of_lost(failure)) {
             if occupant.replica().is_none() {
                 set_state(&mut statuses, lost, ReplicaState::Failed, None);
             }
         }
     }
-    for (restart, occupant) in progress.restarts.iter().zip(inputs.occupants_of_batch(progress)) {
+    for (step, occupant) in progress.steps.iter().zip(judge.occupants_of_batch(progress)) {
         let is_paused = progress.pause.is_some();
         let (id, state) = match occupant {
             Occupant::Successor(replica)
@@ -78,15 +78,13 @@ pub fn replica_statuses(
             }
             Occupant::Successor(_) => continue,
             Occupant::Original(_) if !service.spec.restarts() => continue,
-            Occupant::Original(_) if is_paused || restart.refusal.is_some() => {
-                (&restart.replica, ReplicaState::Queued)
+            Occupant::Original(_) if is_paused || step.refusal.is_some() => {
+                (&step.replica, ReplicaState::Queued)
             }
-            Occupant::Nobody if is_paused => (&restart.replica, ReplicaState::Failed),
-            Occupant::Original(_) | Occupant::Nobody => {
-                (&restart.replica, ReplicaState::Restarting)
-            }
+            Occupant::Nobody if is_paused => (&step.replica, ReplicaState::Failed),
+            Occupant::Original(_) | Occupant::Nobody => (&step.replica, ReplicaState::Restarting),
         };
-        set_state(&mut statuses, id, state, restart.refusal.clone());
+        set_state(&mut statuses, id, state, step.refusal.clone());
     }
     if let Phase::Failed(cause) = assessment.phase {
         set_state(&mut statuses, &cause.replica, ReplicaState::Failed, cause.detail);
@@ -109,7 +107,7 @@ fn set_state(
     }
 }
 
-impl Inputs<'_> {
+impl Judge<'_> {
     /// Whether a unit or container has crashed, for any reason, and has not run since.
     fn is_down_after_crash(self, exit: &Exit) -> bool {
         let has_crashed =

@@ -6,7 +6,7 @@ use std::collections::BTreeMap;
 
 use keyhole_state::{Platform, ReplicaRef};
 
-use super::{Exit, ExitStatus, Inputs, Replica};
+use super::{Exit, ExitStatus, Judge, Replica};
 
 /// What currently runs in a replica's slot, which is its node and name.
 #[derive(Debug, Clone, Copy)]
@@ -35,7 +35,7 @@ pub(super) fn is_same_run(original: &ReplicaRef, other: &ReplicaRef) -> bool {
     }
 }
 
-impl<'a> Inputs<'a> {
+impl<'a> Judge<'a> {
     pub(super) fn last_exit(self, slot: &ReplicaRef) -> Option<&'a Exit> {
         self.observed
             .exits

@@ -12,7 +12,7 @@ use keyhole_state::{
 };
 
 use super::{
-    Assessment, Exit, ExitStatus, Health, Inputs, Observation, Phase, Replacement, Replica, assess,
+    Assessment, Exit, ExitStatus, Health, Judge, Observation, Phase, Replacement, Replica, assess,
 };
 use crate::projects::{NO_CONTAINER, is_in_project};
 
@@ -24,7 +24,7 @@ const MAX_LISTED: usize = 20;
 /// An assessment for one viewer.
 pub struct Report<'a> {
     viewer: ScopedState<'a>,
-    pub(super) inputs: Inputs<'a>,
+    pub(super) judge: Judge<'a>,
     pub assessment: Assessment,
 }
 
@@ -52,7 +52,7 @@ impl<'a> Report<'a> {
         let state = viewer.state;
         Self {
             viewer,
-            inputs: Inputs::new(state, service, rollout, observed),
+            judge: Judge::new(state, service, rollout, observed),
             assessment: assess(state, service, rollout, observed),
         }
     }
@@ -60,7 +60,7 @@ impl<'a> Report<'a> {
     /// The status of the latest change. `None` if no replica has received it.
     pub fn summary(&self) -> Option<String> {
         let Assessment { phase, healthy, outdated, progress, .. } = &self.assessment;
-        let monitor = humantime::format_duration(self.inputs.monitor);
+        let monitor = humantime::format_duration(self.judge.monitor);
         let observed = if self.unchecked().is_some() { "kept running" } else { "stayed healthy" };
         Some(match phase {
             Phase::Held(mismatch) => format!(
@@ -71,7 +71,7 @@ impl<'a> Report<'a> {
                 let rest = self.kept_versions();
                 format!("the rollout is paused, because {}{rest}", self.describe_failure(cause))
             }
-            Phase::Waiting(obstacle) if self.inputs.service.spec.restarts() || *outdated > 0 => {
+            Phase::Waiting(obstacle) if self.judge.service.spec.restarts() || *outdated > 0 => {
                 format!("{healthy} updated, {outdated} outdated; {}", self.describe(obstacle))
             }
             Phase::Failed(finding) => self.describe_failure(finding),
@@ -89,7 +89,7 @@ impl<'a> Report<'a> {
 
     fn kept_versions(&self) -> String {
         // A program that rereads its files has the new version without a notification.
-        match self.inputs.pending().filter(|replica| replica.is_outdated).count() {
+        match self.judge.pending().filter(|replica| replica.is_outdated).count() {
             0 => String::new(),
             1 => "; 1 task keeps its old version".to_owned(),
             keeping => format!("; {keeping} tasks keep their old version"),
@@ -115,7 +115,7 @@ impl<'a> Report<'a> {
 
     /// What else `status` reports while a change has not reached all tasks.
     fn symptoms(&self, change: &RolloutChange) -> Vec<Symptom> {
-        let Inputs { state, service, .. } = self.inputs;
+        let Judge { state, service, .. } = self.judge;
         let secrets = change.secrets.iter().flat_map(|changed| state.secret_and_inputs(changed.id));
         secrets
             .flat_map(|secret| {
@@ -125,25 +125,25 @@ impl<'a> Report<'a> {
     }
 
     fn unchecked(&self) -> Option<&'a Replica> {
-        self.inputs.proven().find(|replica| !replica.is_checked)
+        self.judge.proven().find(|replica| !replica.is_checked)
     }
 
     /// Whether tasks wait for their turn to be signalled or reloaded.
     pub fn is_notifying(&self) -> bool {
-        self.inputs.is_notifying && self.assessment.outdated > 0
+        self.judge.is_notifying && self.assessment.outdated > 0
     }
 
     /// Notes about the tasks that the rollout skips.
     pub fn notes(&self) -> Vec<String> {
-        let Inputs { state, service, observed, .. } = self.inputs;
+        let Judge { state, service, observed, .. } = self.judge;
         let mut notes = Vec::new();
         // A refused notification is the summary.
-        if self.inputs.refused_notification().is_none() {
+        if self.judge.refused_notification().is_none() {
             notes.extend(self.restart_warning());
         }
         if let Some(failure) = &self.assessment.progress.failure
             && failure.finding.kind == FindingKind::FirstRunFailed
-            && failure.change == self.inputs.rollout.change
+            && failure.change == self.judge.rollout.change
         {
             notes.push(self.describe(&failure.finding));
         }
@@ -170,10 +170,10 @@ impl<'a> Report<'a> {
 
     /// Why a replica will not be restarted or notified for the latest change, or only with an outage.
     pub fn restart_warning(&self) -> Option<String> {
-        if let Some(replica) = self.inputs.left_out().next() {
+        if let Some(replica) = self.judge.left_out().next() {
             return Some(self.explain_not_restarted(replica));
         }
-        let mut owners = self.inputs.observed.owners.iter();
+        let mut owners = self.judge.observed.owners.iter();
         if let Some((id, _)) =
             owners.find(|(_, owner)| owner.replacement == Replacement::MayNotRoll)
         {
@@ -182,13 +182,13 @@ impl<'a> Report<'a> {
                 explain_downtime(id, "the managers may not roll it")
             ));
         }
-        let (text, command) = self.explain_one_shot(self.inputs.outdated_one_shots().next()?);
+        let (text, command) = self.explain_one_shot(self.judge.outdated_one_shots().next()?);
         Some(format!("{text}: {command}"))
     }
 
     /// The host name of a connected node that has not reported on the latest change yet.
     pub fn silent_node(&self) -> Option<String> {
-        self.inputs.observed.unresponsive.first().map(|node| self.hostname(*node))
+        self.judge.observed.unresponsive.first().map(|node| self.hostname(*node))
     }
 
     fn explain_one_shot(&self, exit: &Exit) -> (String, String) {
@@ -201,7 +201,7 @@ impl<'a> Report<'a> {
 
     /// Why a canary does not count as healthy. `None` if it does.
     pub fn canary_finding(&self, canary: &Task) -> Option<(FindingKind, String)> {
-        let mut replicas = self.inputs.replicas_of(canary.id).peekable();
+        let mut replicas = self.judge.replicas_of(canary.id).peekable();
         if replicas.peek().is_none() {
             let text = format!(
                 "node {} reports no running program of the canary",
@@ -210,13 +210,13 @@ impl<'a> Report<'a> {
             return Some((FindingKind::Missing, text));
         }
         replicas
-            .find_map(|replica| self.inputs.unproven(replica))
+            .find_map(|replica| self.judge.unproven(replica))
             .map(|unproven| (unproven.kind, self.describe(&unproven)))
     }
 
     /// The lines for `keyhole status`.
     pub fn problems(&self) -> Vec<Problem> {
-        let Inputs { service, rollout, observed, .. } = self.inputs;
+        let Judge { service, rollout, observed, .. } = self.judge;
         let Assessment { progress, phase, .. } = &self.assessment;
         let line = |kind, text: String, command| Problem {
             at: rollout.change.at,
@@ -242,7 +242,7 @@ impl<'a> Report<'a> {
             };
             let problem = line(ProblemKind::Restart, format!("{summary}; {purpose}"), command);
             problems.push(Problem { effect: Some(effect), ..problem });
-        } else if !progress.restarts.is_empty() || (problems.is_empty() && self.is_out()) {
+        } else if !progress.steps.is_empty() || (problems.is_empty() && self.is_out()) {
             let command = match self.secrets(&rollout.change).next() {
                 Some((secret, _)) => format!("keyhole secret status --wait=read {}", secret.name),
                 None => self.ps_command(),
@@ -255,11 +255,11 @@ impl<'a> Report<'a> {
             problem.explains.retain(|symptom| matches!(symptom, Symptom::Outdated(..)));
             problems.push(problem);
         }
-        for exit in self.inputs.outdated_one_shots().take(MAX_LISTED) {
+        for exit in self.judge.outdated_one_shots().take(MAX_LISTED) {
             let (text, command) = self.explain_one_shot(exit);
             problems.push(line(ProblemKind::Restart, text, command));
         }
-        if let Some(refused) = self.inputs.refused_notification() {
+        if let Some(refused) = self.judge.refused_notification() {
             let (purpose, command) = self.remedy(&rollout.change, &refused);
             problems.push(line(
                 ProblemKind::Restart,
@@ -267,7 +267,7 @@ impl<'a> Report<'a> {
                 command,
             ));
         } else if let Some(replica) =
-            self.inputs.left_out().find(|replica| replica.id.platform != Platform::Job)
+            self.judge.left_out().find(|replica| replica.id.platform != Platform::Job)
         {
             problems.push(line(
                 ProblemKind::Restart,
@@ -283,7 +283,7 @@ impl<'a> Report<'a> {
 
     /// Whether no replica serves, and that is not just because they are starting.
     fn is_out(&self) -> bool {
-        self.inputs.outage().is_some_and(|replica| self.inputs.health(replica) == Health::Unhealthy)
+        self.judge.outage().is_some_and(|replica| self.judge.health(replica) == Health::Unhealthy)
     }
 
     fn failure_problem(&self, failure: &ServiceFailure) -> Problem {
@@ -295,7 +295,7 @@ impl<'a> Report<'a> {
             [first, ..] if names.len() > 5 => format!("{first} and {} more", names.len() - 1),
             _ => names.join(", "),
         };
-        let latest = &self.inputs.rollout.change;
+        let latest = &self.judge.rollout.change;
         let is_replaced = latest.revision != change.revision
             && change.secrets.iter().all(|old| latest.secrets.iter().any(|new| new.id == old.id));
         let (purpose, command) = if is_replaced && finding.kind != FindingKind::UnhandledSignal {
@@ -316,7 +316,7 @@ impl<'a> Report<'a> {
             (purpose.to_owned(), command)
         };
         let effect = format!("after {changed} changed, {}", self.describe_failure(finding));
-        let service = self.inputs.service;
+        let service = self.judge.service;
         let mut explains = self.symptoms(change);
         explains.push(Symptom::Unsettled(service.id));
         let kind = if finding.kind == FindingKind::FirstRunFailed {
@@ -345,26 +345,25 @@ impl<'a> Report<'a> {
 
     /// The current health of a run, unless it has exited.
     fn health_of(&self, run: &ReplicaRef) -> Option<Health> {
-        let replica =
-            self.inputs.replicas_of(run.task).find(|replica| replica.id.run == run.run)?;
-        Some(self.inputs.health(replica))
+        let replica = self.judge.replicas_of(run.task).find(|replica| replica.id.run == run.run)?;
+        Some(self.judge.health(replica))
     }
 
     /// Describes a cause, and lists the other replicas that are down.
     fn describe_failure(&self, cause: &Finding) -> String {
-        let inputs = self.inputs;
+        let judge = self.judge;
         let mut down = Vec::new();
         if let Some(failure) = &self.assessment.progress.failure {
-            let lost = failure.lost.iter().zip(inputs.occupants_of_lost(failure));
+            let lost = failure.lost.iter().zip(judge.occupants_of_lost(failure));
             down.extend(
                 lost.filter(|(_, occupant)| occupant.replica().is_none()).map(|(slot, _)| slot),
             );
         }
-        let unhealthy = inputs
+        let unhealthy = judge
             .observed
             .replicas
             .iter()
-            .filter(|replica| inputs.health(replica) == Health::Unhealthy);
+            .filter(|replica| judge.health(replica) == Health::Unhealthy);
         down.extend(unhealthy.map(|replica| &replica.id));
         match self.list(down.into_iter().filter(|slot| !slot.is_same_slot(&cause.replica))) {
             Some(list) => format!("{}; also down: {list}", self.describe(cause)),
@@ -383,7 +382,7 @@ impl<'a> Report<'a> {
     }
 
     fn describe(&self, finding: &Finding) -> String {
-        let restarts = self.inputs.service.spec.restarts();
+        let restarts = self.judge.service.spec.restarts();
         let predicate = match finding.kind {
             FindingKind::UnhandledSignal => {
                 "was killed by the signal of --on-rotate, which it does not handle"
@@ -418,7 +417,7 @@ impl<'a> Report<'a> {
         if let Some(refusal) = &replica.refusal {
             return format!("{location} cannot be notified: {refusal}");
         }
-        if self.inputs.is_restartable(&replica.id) {
+        if self.judge.is_restartable(&replica.id) {
             let reason = replica.detail.as_deref().unwrap_or("no reason was reported");
             return format!("{location} is not restarted while its state is unknown: {reason}");
         }
@@ -437,7 +436,7 @@ impl<'a> Report<'a> {
     }
 
     pub(super) fn hostname(&self, node: NodeId) -> String {
-        self.inputs
+        self.judge
             .state
             .nodes()
             .get(&node)

@@ -6,7 +6,7 @@ use keyhole_domain::Timestamp;
 use keyhole_state::{Finding, FindingKind, Platform, ReplicaRef};
 
 use super::faults::REPEATED_EXITS;
-use super::{Health, Inputs, RECOVERY_PERIOD, Replica, WATCH_PERIOD, WorkerFailures, finding};
+use super::{Health, Judge, RECOVERY_PERIOD, Replica, WATCH_PERIOD, WorkerFailures, finding};
 
 impl WorkerFailures {
     pub(super) fn finding(&self, replica: &ReplicaRef) -> Finding {
@@ -15,7 +15,7 @@ impl WorkerFailures {
     }
 }
 
-impl Inputs<'_> {
+impl Judge<'_> {
     pub(super) fn crash_loop(self, replica: &Replica) -> Option<&WorkerFailures> {
         self.new_worker_failures(replica).find(|failures| failures.count as usize >= REPEATED_EXITS)
     }

@@ -349,7 +349,7 @@ fn a_start_with_cached_values_does_not_pause_a_rollback() {
             world.wait(1);
         }
 
-        let ordered = world.rollout().unwrap().progress.restarts[0].replica.clone();
+        let ordered = world.rollout().unwrap().progress.steps[0].replica.clone();
         let reason = Some("the job has failed".to_owned());
         world.failed_restarts.push(FailedRestart { task: ordered.task, run: ordered.run, reason });
         if is_cached {

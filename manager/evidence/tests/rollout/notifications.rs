@@ -113,6 +113,6 @@ fn an_urgent_change_is_not_paced() {
     for (is_urgent, notified) in [(false, 1), (true, 3)] {
         rollout.change.is_urgent = is_urgent;
         let assessment = assess(&world.state, service, &rollout, &world.observe());
-        assert_eq!(assessment.progress.restarts.len(), notified);
+        assert_eq!(assessment.progress.steps.len(), notified);
     }
 }

@@ -31,7 +31,7 @@ impl Scene {
     fn step(&mut self, seconds: u64) -> Vec<Platform> {
         self.observed.now.0 += seconds * 1_000_000_000;
         self.rollout.progress = self.report().assessment.progress;
-        self.rollout.ordered_restarts().map(|replica| replica.platform).collect()
+        self.rollout.ordered_runs().map(|replica| replica.platform).collect()
     }
 
     /// Gives all pods this owner.
@@ -65,8 +65,8 @@ fn only_unready_pods_restart_in_place_if_their_eviction_is_refused() {
         let mut scene = Scene::new();
         scene.set_health(health);
         scene.step(1);
-        for restart in &mut scene.rollout.progress.restarts {
-            restart.refusal = Some("the budget".to_owned());
+        for step in &mut scene.rollout.progress.steps {
+            step.refusal = Some("the budget".to_owned());
         }
         assert_eq!(scene.step(1), batch);
         assert!(!scene.report().advice()[0].contains("rollback"));
@@ -90,7 +90,7 @@ fn an_evicted_pod_needs_a_successor_only_while_its_owner_wants_one() {
     let mut scene = Scene::new();
     scene.scale(3);
     scene.step(1);
-    let evicted = scene.rollout.progress.restarts[0].replica.clone();
+    let evicted = scene.rollout.progress.steps[0].replica.clone();
     scene.observed.replicas.retain(|pod| pod.id != evicted);
     scene.set_owner(Owner { wanted: 3, unobserved: 1, ..Owner::default() });
     scene.step(100);
@@ -106,7 +106,7 @@ fn a_pod_that_finds_no_machine_delays_a_step_and_is_mentioned() {
     scene.scale(4);
     assert_eq!(scene.step(29), []);
     assert_eq!(scene.step(2), [Platform::Pod]);
-    scene.rollout.progress.restarts.clear();
+    scene.rollout.progress.steps.clear();
     scene.observed.replicas.iter_mut().for_each(|pod| pod.is_outdated = false);
     assert_eq!(scene.report().remarks(), ["Deployment shop/web has only 3 of its 4 pods"]);
 }
@@ -138,7 +138,7 @@ fn a_rollback_replaces_the_crashed_pod_of_a_roll() {
     scene.observed.replicas.iter_mut().for_each(|pod| pod.is_outdated = false);
     scene.rollout.change.revision.index += 1;
     scene.step(1);
-    assert_eq!(Vec::from_iter(scene.rollout.ordered_restarts()), [&new.id]);
+    assert_eq!(Vec::from_iter(scene.rollout.ordered_runs()), [&new.id]);
 
     scene.observed.replicas.pop();
     scene.set_owner(Owner { wanted: 1, rolled_for: rolled_for + 1, ..Owner::default() });

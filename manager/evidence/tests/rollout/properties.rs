@@ -160,7 +160,7 @@ struct Pacing {
 impl Pacing {
     fn check(&mut self, world: &World) {
         let Some(rollout) = world.rollout() else { return };
-        let is_ordered = |app: &App| rollout.ordered_restarts().any(|target| *target == app.id);
+        let is_ordered = |app: &App| rollout.ordered_runs().any(|target| *target == app.id);
         for (app, hit) in world.apps.iter().zip(&mut self.hit) {
             if works(world, app) && (!is_ordered(app) || app.versions == world.files(app).0) {
                 *hit = None;

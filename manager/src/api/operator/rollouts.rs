@@ -125,7 +125,7 @@ pub(super) async fn uptake(manager: &Manager, by: &AuthorizedOperator, secret: S
 fn service_uptake(scoped: ScopedState<'_>, observed: &ObservedRollout) -> Option<Uptake> {
     let service = scoped.state.services().get(&observed.rollout.service)?;
     let report = Report::new(scoped, service, &observed.rollout, &observed.observation);
-    let is_updating = report.is_notifying() || !report.assessment.progress.restarts.is_empty();
+    let is_updating = report.is_notifying() || !report.assessment.progress.steps.is_empty();
     Some(match info(scoped, observed)?.phase() {
         rollout_info::Phase::Healthy => Uptake::Healthy,
         rollout_info::Phase::Waiting if report.is_progressing() && is_updating => Uptake::Updating,
@@ -272,7 +272,7 @@ pub(super) async fn problems(
         visible.sort_by_key(|rollout| Reverse(rollout.index));
         let mut older = visible.split_off(visible.len().min(SERVICES_PER_POLL));
         older.retain(|rollout| {
-            rollout.progress.needs_attention() || !rollout.progress.restarts.is_empty()
+            rollout.progress.needs_attention() || !rollout.progress.steps.is_empty()
         });
         let [recent, older] = [visible, older]
             .map(|rollouts| Vec::from_iter(rollouts.iter().map(|rollout| rollout.service)));

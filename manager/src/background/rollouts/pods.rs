@@ -36,27 +36,27 @@ impl PodRestarts {
         let Some(api) = &manager.kubernetes else { return };
         let ObservedRollout { rollout, observation, .. } = observed;
         self.retry_at.retain(|_, at| *at > Instant::now());
-        let is_one_by_one = progress.restarts.len() == 1 && !rollout.change.is_urgent;
-        for restart in &mut progress.restarts {
-            let task = restart.replica.task;
+        let is_one_by_one = progress.steps.len() == 1 && !rollout.change.is_urgent;
+        for step in &mut progress.steps {
+            let task = step.replica.task;
             // A replica counts as a pod only while Kubernetes answers.
             let mut pods =
                 observation.replicas.iter().filter(|replica| replica.id.platform == Platform::Pod);
-            if restart.replica.platform == Platform::Pod
+            if step.replica.platform == Platform::Pod
                 && !self.retry_at.contains_key(&task)
-                && !observation.is_rolling(restart)
-                && rollout.ordered_restarts().any(|ordered| *ordered == restart.replica)
+                && !observation.is_rolling(step)
+                && rollout.ordered_runs().any(|ordered| *ordered == step.replica)
                 && pods.any(|replica| replica.id.task == task)
                 && let Some(pod) =
                     manager.view(by, |state| state.running_or_ended_task(&task)?.pod.clone())
             {
-                if is_one_by_one && observation.is_last_serving(&restart.replica) {
-                    restart.refusal = Some("no other pod of its workload is ready".to_owned());
+                if is_one_by_one && observation.is_last_serving(&step.replica) {
+                    step.refusal = Some("no other pod of its workload is ready".to_owned());
                     continue;
                 }
-                let outcome = match observation.owner(&restart.replica) {
+                let outcome = match observation.owner(&step.replica) {
                     Some((id, owner)) if owner.replacement == Replacement::Roll => {
-                        api.roll(id, restart.change).await
+                        api.roll(id, step.change).await
                     }
                     _ => api.evict(&pod).await,
                 };
@@ -66,7 +66,7 @@ impl PodRestarts {
                         self.retry_at.insert(task, Instant::now() + retry_delay(error));
                     }
                 }
-                restart.refusal = outcome.err().map(|error| sanitize(&error.to_string()));
+                step.refusal = outcome.err().map(|error| sanitize(&error.to_string()));
             }
         }
     }

@@ -6,7 +6,7 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use keyhole_domain::{SecretId, ServiceId, Timestamp, Version, min_level};
 
-use super::{ChangedSecret, FindingKind, Restart, Rollout, RolloutChange, RolloutProgress};
+use super::{ChangedSecret, FindingKind, Rollout, RolloutChange, RolloutProgress, Step};
 use crate::apply::CommandEffects;
 use crate::{Command, Envelope, Grant, RowKey, Service, ServiceSpec, State};
 
@@ -22,7 +22,7 @@ impl Rollout {
     /// Adds the crashed units and containers to a paused batch, so that the next change starts them
     /// first.
     fn keep_lost_replicas(&mut self) {
-        let RolloutProgress { restarts, pause, failure: Some(failure), .. } = &mut self.progress
+        let RolloutProgress { steps, pause, failure: Some(failure), .. } = &mut self.progress
         else {
             return;
         };
@@ -30,8 +30,8 @@ impl Rollout {
             return;
         }
         for lost in failure.lost.iter().filter(|lost| lost.has_stable_name()) {
-            if !restarts.iter().any(|restart| restart.replica.is_same_slot(lost)) {
-                restarts.push(Restart {
+            if !steps.iter().any(|step| step.replica.is_same_slot(lost)) {
+                steps.push(Step {
                     replica: lost.clone(),
                     since: failure.since,
                     change: self.change.revision.index,
@@ -193,7 +193,7 @@ impl State {
                     .as_ref()
                     .is_some_and(|cause| cause.kind == FindingKind::KeepsExiting);
             if is_spec_unchanged && rollout.progress.pause.is_some() {
-                rollout.progress.restarts.clear();
+                rollout.progress.steps.clear();
             } else if !is_spec_unchanged && service.spec.restarts() {
                 rollout.keep_lost_replicas();
             }

@@ -2,8 +2,8 @@
 
 use keyhole_proto::v1;
 use keyhole_state::{
-    ChangedSecret, Finding, FindingKind, OwnerRef, Platform, ReplicaRef, Restart, Rollout,
-    RolloutChange, RolloutProgress, RolloutUpdate, ServiceFailure,
+    ChangedSecret, Finding, FindingKind, OwnerRef, Platform, ReplicaRef, Rollout, RolloutChange,
+    RolloutProgress, RolloutUpdate, ServiceFailure, Step,
 };
 
 use super::Result;
@@ -25,7 +25,7 @@ record!(ChangedSecret as v1::ChangedSecret, "rollout." {
     id, previous
 });
 record!(RolloutProgress as v1::RolloutProgress, "rollout." {
-    restarts, pause, failure, active_at, judged_until, skipped, has_run, is_dormant,
+    steps as restarts, pause, failure, active_at, judged_until, skipped, has_run, is_dormant,
     down_before
 });
 record!(ReplicaRef as v1::ReplicaRef, "rollout." {
@@ -34,7 +34,7 @@ record!(ReplicaRef as v1::ReplicaRef, "rollout." {
 record!(OwnerRef as v1::OwnerRef, "rollout." {
     kind, namespace, name
 });
-record!(Restart as v1::RestartRecord, "rollout." {
+record!(Step as v1::RestartRecord, "rollout." {
     replica, since, change, refusal, first_read_millis
 });
 record!(Finding as v1::FindingRecord, "rollout." {

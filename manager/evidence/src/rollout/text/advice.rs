@@ -7,12 +7,12 @@ use keyhole_domain::{OnRotate, rollback_command};
 use keyhole_state::{Finding, FindingKind, Platform, ReplicaRef, RolloutChange};
 
 use super::{Report, explain_downtime};
-use crate::rollout::{Inputs, Phase, Replacement};
+use crate::rollout::{Judge, Phase, Replacement};
 
 impl Report<'_> {
     /// What to do if the latest change does not work, with one command in each line.
     pub fn advice(&self) -> Vec<String> {
-        let change = &self.inputs.rollout.change;
+        let change = &self.judge.rollout.change;
         let finding = match &self.assessment.phase {
             Phase::Failed(finding) | Phase::Waiting(finding) => finding,
             // Silence is no evidence against the change.
@@ -26,7 +26,7 @@ impl Report<'_> {
         {
             lines.push(format!("to retry: {retry_command}"));
         }
-        if self.inputs.service.has_window() {
+        if self.judge.service.has_window() {
             lines.push("to see whether its window= was too short: keyhole status".to_owned());
         }
         if finding.kind == FindingKind::Missing && self.assessment.progress.needs_attention() {
@@ -47,23 +47,22 @@ impl Report<'_> {
         if let Some(check) = self.unchecked().and_then(|replica| self.missing_check(&replica.id)) {
             remarks.push(format!("to check that it also works, {check}"));
         }
-        let unread =
-            self.inputs.proven().filter(|replica| self.inputs.is_unread_successor(replica));
+        let unread = self.judge.proven().filter(|replica| self.judge.is_unread_successor(replica));
         if let Some(list) = self.list(unread.map(|replica| &replica.id)) {
             remarks.push(format!("the new version has not been read yet by {list}"));
         }
-        for (id, owner) in &self.inputs.observed.owners {
+        for (id, owner) in &self.judge.observed.owners {
             if let Replacement::CannotRoll(reason) = owner.replacement {
                 remarks.push(explain_downtime(id, reason));
             }
         }
-        remarks.extend(self.inputs.shortage().map(|(_, text)| text));
+        remarks.extend(self.judge.shortage().map(|(_, text)| text));
         remarks
     }
 
     /// How to add a health check. `None` where no platform could run one.
     fn missing_check(&self, replica: &ReplicaRef) -> Option<&'static str> {
-        let spec = &self.inputs.service.spec;
+        let spec = &self.judge.service.spec;
         Some(match replica.platform {
             Platform::Job | Platform::Process => return None,
             Platform::Unit if spec.restarts() => {
@@ -88,10 +87,10 @@ impl Report<'_> {
         change: &RolloutChange,
         finding: &Finding,
     ) -> (&'static str, String) {
-        let inputs = self.inputs;
-        let is_refused = finding.kind == FindingKind::Refused && !inputs.service.spec.restarts();
+        let judge = self.judge;
+        let is_refused = finding.kind == FindingKind::Refused && !judge.service.spec.restarts();
         if is_refused || finding.kind == FindingKind::UnhandledSignal {
-            let (purpose, action) = if inputs.is_restartable(&finding.replica) {
+            let (purpose, action) = if judge.is_restartable(&finding.replica) {
                 ("to restart the tasks instead", "restart")
             } else if is_refused {
                 ("choose a signal that the program handles, or stop notifying it", "none")
@@ -103,12 +102,12 @@ impl Report<'_> {
             };
             return (
                 purpose,
-                format!("keyhole service update --on-rotate {action} {}", inputs.service.name),
+                format!("keyhole service update --on-rotate {action} {}", judge.service.name),
             );
         }
         // A replica that has not got the change is no evidence against the change.
         let is_earlier_fault = finding.kind == FindingKind::Unhealthy
-            && inputs.observed.replicas.iter().any(|replica| {
+            && judge.observed.replicas.iter().any(|replica| {
                 replica.id == finding.replica
                     && replica.started_at < change.at
                     && replica.receipt.revision < change.revision
@@ -116,7 +115,7 @@ impl Report<'_> {
         if is_earlier_fault || finding.kind == FindingKind::Refused {
             return ("fix that cause; to list the tasks", self.ps_command());
         }
-        if inputs.proven().any(|other| {
+        if judge.proven().any(|other| {
             other.runs_with_change()
                 && other.id.platform == finding.replica.platform
                 && !other.id.is_same_slot(&finding.replica)
@@ -126,14 +125,14 @@ impl Report<'_> {
                 self.ps_command(),
             );
         }
-        if change.secrets.iter().any(|secret| inputs.was_down_before(secret)) {
+        if change.secrets.iter().any(|secret| judge.was_down_before(secret)) {
             return (
                 "it was down before this change, too, so check the program's log, and list the tasks",
                 self.ps_command(),
             );
         }
         let rollback_targets = self.secrets(change).filter_map(|(secret, previous)| {
-            Some((&secret.name, self.inputs.state.check_rollback(secret.id, Some(previous?)).ok()?))
+            Some((&secret.name, self.judge.state.check_rollback(secret.id, Some(previous?)).ok()?))
         });
         match &Vec::from_iter(rollback_targets)[..] {
             [] => ("check the program's log, and list the tasks", self.ps_command()),
@@ -142,7 +141,7 @@ impl Report<'_> {
     }
 
     fn retry_command(&self) -> Option<String> {
-        let Inputs { state, rollout, .. } = self.inputs;
+        let Judge { state, rollout, .. } = self.judge;
         let inputs = rollout.secrets.iter().flat_map(|id| state.secret_and_inputs(*id));
         let usable = inputs.filter(|secret| {
             state.template(secret.id).is_none() && self.viewer.secret(secret.id).is_some()
@@ -154,10 +153,10 @@ impl Report<'_> {
     }
 
     pub(super) fn dismiss_command(&self) -> String {
-        format!("keyhole service update --force {}", self.inputs.service.name)
+        format!("keyhole service update --force {}", self.judge.service.name)
     }
 
     pub(super) fn ps_command(&self) -> String {
-        format!("keyhole service ps {}", self.inputs.service.name)
+        format!("keyhole service ps {}", self.judge.service.name)
     }
 }

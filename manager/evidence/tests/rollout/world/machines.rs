@@ -342,7 +342,7 @@ impl World {
     /// The run and the change of the order that a node has yet to carry out.
     fn new_order(&self, app: &App) -> Option<(String, u64)> {
         let rollout = self.rollout().filter(|rollout| rollout.progress.pause.is_none())?;
-        let target = rollout.ordered_restarts().find(|target| {
+        let target = rollout.ordered_runs().find(|target| {
             target.run == app.id.run || !app.is_running && target.is_same_slot(&app.id)
         })?;
         let order = (target.run.clone(), rollout.change.revision.index);

@@ -5,8 +5,8 @@ use keyhole_domain::{
 };
 use keyhole_state::{
     ChangedSecret, Command, Finding, FindingKind, ItemSync, Mismatch, NewField, NewTemplate,
-    OwnerRef, Platform, RenderedResult, ReplicaRef, Restart, RolloutChange, RolloutProgress,
-    RolloutUpdate, RotateItem, SealedValue, ServiceFailure, ServiceRequest, SourceStep, StoreItem,
+    OwnerRef, Platform, RenderedResult, ReplicaRef, RolloutChange, RolloutProgress, RolloutUpdate,
+    RotateItem, SealedValue, ServiceFailure, ServiceRequest, SourceStep, Step, StoreItem,
 };
 
 /// It needs the service of `canary_rotation`. `index` is that of the command before these.
@@ -42,7 +42,7 @@ pub(super) fn commands(index: u64) -> Vec<Command> {
         is_canary: true,
     };
     let progress = Some(RolloutProgress {
-        restarts: vec![Restart {
+        steps: vec![Step {
             replica: replica.clone(),
             since: 2,
             change: 3,
@@ -154,7 +154,7 @@ pub(super) fn first_run() -> Vec<Command> {
     let service = ServiceId::from_entropy([36; 16]);
     let owner =
         OwnerRef { kind: "Deployment".into(), namespace: "shop".into(), name: "web".into() };
-    let restart = Restart {
+    let step = Step {
         replica: ReplicaRef { owner: Some(owner.into()), ..replica() },
         since: 2,
         change: 3,
@@ -162,7 +162,7 @@ pub(super) fn first_run() -> Vec<Command> {
         first_read_millis: Some(4),
     };
     let progress = Some(RolloutProgress {
-        restarts: vec![restart],
+        steps: vec![step],
         has_run: true,
         is_dormant: true,
         down_before: vec![ChangedSecret {
