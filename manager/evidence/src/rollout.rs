@@ -6,8 +6,9 @@
 //! Invariant: a healthy replica is restarted only while every replica that this rollout has stopped
 //! or lost has a healthy successor. `rotate --now` is the one exception.
 
+mod blame;
 mod canary;
-mod faults;
+mod failure;
 mod first_run;
 mod notifications;
 mod observation;
@@ -150,7 +151,7 @@ impl<'a> Judge<'a> {
             && !progress.needs_attention()
             && progress.steps.is_empty()
             && progress.skipped == 0
-            && !self.observed.replicas.iter().any(|replica| self.is_canary(&replica.id))
+            && !self.observed.replicas.iter().any(|replica| self.is_canary(replica.id.task))
             && self.observed.unresponsive.is_empty()
             && self.outdated().next().is_none()
             && self.outdated_one_shots().next().is_none()
@@ -170,7 +171,7 @@ impl<'a> Judge<'a> {
     fn is_unread_successor(self, replica: &Replica) -> bool {
         self.service.spec.restarts()
             && self.is_restartable(&replica.id)
-            && replica.started_at > self.rollout.change.at
+            && !replica.receipt.began_before(&self.rollout.change)
             && !replica.has_read
             && !replica.is_outdated
     }
@@ -260,6 +261,11 @@ impl<'a> Judge<'a> {
         }
         let watched = replica.observed_at.since(replica.health_since.max(replica.receipt.at));
         (watched < self.monitor).then(|| finding(&replica.id, FindingKind::Monitored, None))
+    }
+
+    fn is_canary(self, task: TaskId) -> bool {
+        let mut canaries = self.state.canary_versions().flat_map(|(_, version)| &version.canaries);
+        canaries.any(|canary| canary.task == task)
     }
 
     fn replicas_of(self, task: TaskId) -> impl Iterator<Item = &'a Replica> {

@@ -5,12 +5,12 @@
 use std::os::unix::process::ExitStatusExt;
 use std::time::Duration;
 
-use keyhole_domain::{NodeId, Timestamp, ValueKey, Version};
+use keyhole_domain::{NodeId, Revision, Timestamp, ValueKey, Version};
 use keyhole_evidence::rollout::{
     Exit, ExitStatus, FailedRestart, Health, Receipt, Replica, WorkerFailures,
 };
 use keyhole_proto::v1;
-use keyhole_state::{Platform, ReplicaRef, State};
+use keyhole_state::{Platform, ReplicaRef, Rollout, State};
 
 use super::ObservedRollout;
 use crate::codec::{replica_in, revision_in};
@@ -41,8 +41,11 @@ pub(super) fn add_report(
         let is_own = state
             .running_or_ended_task(&id.task)
             .is_none_or(|task| (task.node, task.service) == (node, rollout.service));
-        let receipt =
-            Receipt { revision: revision_in(run.received), at: local_time(run.received_at) };
+        let receipt = Receipt {
+            first: first_revision(rollout, run, local_time(run.started_at)),
+            revision: revision_in(run.received),
+            at: local_time(run.received_at),
+        };
         if !is_own || id.platform == Platform::Pod {
             return None;
         }
@@ -93,7 +96,8 @@ pub(super) fn add_report(
             is_restarted,
             can_start,
             is_removed,
-            active_with: exit.is_active.then(|| values.collect()),
+            is_active: exit.is_active,
+            values: (!exit.versions.is_empty()).then(|| values.collect()),
         });
     }
     for v1::FailedOrder { order, why } in &report.failed_orders {
@@ -109,6 +113,21 @@ pub(super) fn add_report(
             });
         }
     }
+}
+
+/// The files with which a run began. It cannot have begun with a change that came after its start, and
+/// its reads show if its node was serving even older files, as from its offline cache.
+fn first_revision(rollout: &Rollout, run: &v1::RunReport, started_at: Timestamp) -> Revision {
+    let before_start = rollout.changes().rfind(|change| change.at < started_at);
+    let mut first = before_start.map_or(Revision::default(), |change| change.revision);
+    if run.first_read.is_some() {
+        first = first.min(revision_in(run.first_read));
+    }
+    // An earlier receipt is that of another run in the same task.
+    if run.received_at >= run.started_at {
+        first = first.min(revision_in(run.received));
+    }
+    first
 }
 
 /// Makes untrusted text safe for the replicated state and for a terminal.

@@ -226,10 +226,17 @@ impl Rollout {
         self.index == 0
     }
 
-    /// The earlier change with which this run has failed. A server may take half a minute to die of it.
-    pub fn broken_by(&self, run: &ReplicaRef) -> Option<&RolloutChange> {
-        let ServiceFailure { change, finding, .. } = self.progress.failure.as_ref()?;
-        (finding.replica == *run && change.revision < self.change.revision).then_some(change)
+    /// The changes that it remembers, oldest first.
+    pub fn changes(&self) -> impl DoubleEndedIterator<Item = &RolloutChange> {
+        self.earlier.iter().chain([&self.change])
+    }
+
+    /// The earlier change with which this replica has failed, until the service has recovered.
+    pub fn broken_by(&self, slot: &ReplicaRef) -> Option<&RolloutChange> {
+        let ServiceFailure { change, finding, lost, .. } = self.progress.failure.as_ref()?;
+        let has_failed =
+            lost.iter().chain([&finding.replica]).any(|failed| failed.is_same_slot(slot));
+        (has_failed && change.revision < self.change.revision).then_some(change)
     }
 
     /// The runs that are to be replaced for the latest change.
@@ -252,6 +259,16 @@ impl ReplicaRef {
     /// Whether both are runs of one unit, container or pod.
     pub fn is_same_slot(&self, other: &Self) -> bool {
         self.node == other.node && self.name == other.name
+    }
+
+    /// Whether `other` is still this run, rather than a successor. A pod that is to be evicted stays
+    /// the same while its containers restart.
+    pub fn is_same_run(&self, other: &Self) -> bool {
+        if self.platform == Platform::Pod {
+            self.task == other.task
+        } else {
+            self.is_same_slot(other) && self.run == other.run
+        }
     }
 
     /// Whether its successor has the same name.

@@ -59,6 +59,9 @@ pub struct Run {
     pub workload: Workload,
     /// Whether the leader has ordered its restart.
     pub is_ordered: bool,
+    /// The revision that the node showed at its first read. A new worker does without it.
+    #[serde(skip)]
+    pub first_read: Option<(u64, u64)>,
 }
 
 /// A run that has exited.
@@ -175,6 +178,7 @@ impl ExitLog {
             program: process.program.clone(),
             workload: Workload::identify(&self.cgroups, task, cgroup),
             is_ordered: false,
+            first_read: None,
         }
     }
 
@@ -183,7 +187,8 @@ impl ExitLog {
         let key = (run.task, run.process);
         let mut table = self.table.lock();
         if let Some((known, _)) = table.watched.get_mut(&key) {
-            *known = Run { is_ordered: known.is_ordered, ..run };
+            let first_read = known.first_read.or(run.first_read);
+            *known = Run { is_ordered: known.is_ordered, first_read, ..run };
         } else if table.exit_mut(key).is_none()
             && let Ok(process) = process.try_clone()
         {
@@ -192,6 +197,10 @@ impl ExitLog {
             self.runtime.spawn(self.clone().wait_for(key, process));
             self.changed.notify_one();
         }
+    }
+
+    pub fn first_read(&self, run: &Run) -> Option<(u64, u64)> {
+        self.table.lock().watched.get(&(run.task, run.process))?.0.first_read
     }
 
     /// Records that the node is stopping these processes, in every task that they belong to.

@@ -18,7 +18,7 @@ use std::sync::Arc;
 use std::sync::mpsc::{Receiver, Sender, channel};
 use std::time::{Duration, Instant};
 
-use keyhole_domain::{TaskId, Timestamp};
+use keyhole_domain::Timestamp;
 use keyhole_proto::v1;
 use keyhole_view::readers::ProcessId;
 use prost::Message;
@@ -28,7 +28,7 @@ use self::platforms::Platforms;
 use self::replicas::{HealthHistory, ReplicaSearch};
 use self::restarts::RestartOrders;
 pub use self::restarts::SetRestarting;
-use crate::evidence::exits::{ExitLog, Receipt};
+use crate::evidence::exits::{ExitLog, Receipt, Run};
 use crate::evidence::notifier::Notifier;
 use crate::evidence::readers::ReaderTracker;
 use crate::kernel::cgroups::CgroupRoot;
@@ -191,17 +191,16 @@ fn run_key(process: ProcessId) -> String {
 }
 
 fn run_report(
-    task: TaskId,
-    process: ProcessId,
+    run: &Run,
     status: &platforms::RunStatus,
     started_at: Timestamp,
     receipt: Receipt,
 ) -> v1::RunReport {
     let id = v1::ReplicaRef {
         node: String::new(),
-        task: task.to_string(),
+        task: run.task.to_string(),
         name: status.name.clone(),
-        run: run_key(process),
+        run: run_key(run.process),
         platform: status.platform.into(),
         owner: None,
     };
@@ -211,5 +210,8 @@ fn run_report(
         started_at: started_at.0,
         received: Some(v1::RevisionRef { incarnation, index }),
         received_at: receipt.at.0,
+        first_read: run
+            .first_read
+            .map(|(incarnation, index)| v1::RevisionRef { incarnation, index }),
     }
 }

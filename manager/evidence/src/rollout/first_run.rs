@@ -23,7 +23,7 @@ impl<'a> Judge<'a> {
         }
         let running = self.observed.replicas.iter().filter(|replica| replica.runs_with_change());
         let exited = self.observed.exits.iter().filter(|exit| {
-            exit.receipt.revision >= change.revision
+            exit.receipt.includes(change)
                 && exit.status != ExitStatus::Stopped
                 && exit.at > progress.judged_until
         });
@@ -38,7 +38,7 @@ impl<'a> Judge<'a> {
     /// Whether nothing has worked with a change yet, although the last run before it did.
     pub(super) fn is_untried(self, change: &RolloutChange) -> bool {
         let (after, before): (Vec<&Exit>, Vec<&Exit>) =
-            self.observed.exits.iter().partition(|exit| exit.receipt.revision >= change.revision);
+            self.observed.exits.iter().partition(|exit| exit.receipt.includes(change));
         !self.observed.replicas.iter().any(Replica::runs_with_change)
             && after.iter().all(|exit| exit.status != ExitStatus::Code(0))
             && before.iter().max_by_key(|exit| exit.at).is_none_or(|last| !last.status.is_error())
@@ -54,13 +54,10 @@ impl<'a> Judge<'a> {
         let is_old = move |value: &ValueKey| {
             rollout.secrets.contains(&value.secret) && !state.is_granted_version(service, *value)
         };
-        self.observed.exits.iter().filter(move |exit| {
-            is_wanted
-                && exit.receipt.revision < rollout.change.revision
-                && exit
-                    .active_with
-                    .as_ref()
-                    .is_some_and(|values| values.is_empty() || values.iter().any(is_old))
-        })
+        let exits = if is_wanted { &self.observed.exits[..] } else { &[] };
+        exits
+            .iter()
+            .filter(|exit| exit.is_active && !exit.receipt.includes(&rollout.change))
+            .filter(move |exit| exit.values.as_ref().is_none_or(|values| values.iter().any(is_old)))
     }
 }

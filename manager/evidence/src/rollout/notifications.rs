@@ -8,7 +8,7 @@ use std::cmp::Reverse;
 
 use keyhole_state::{Finding, FindingKind, Platform, RolloutProgress, Step};
 
-use super::successors::{Occupant, is_same_run};
+use super::successors::Occupant;
 use super::{ExitStatus, Health, Judge, Replica, finding};
 
 impl<'a> Judge<'a> {
@@ -34,7 +34,7 @@ impl<'a> Judge<'a> {
         self.observed.replicas.iter().any(|replica| {
             replica.started_at <= self.rollout.change.at
                 && !replica.awaits_notification
-                && !self.is_canary(&replica.id)
+                && !self.is_canary(replica.id.task)
                 && self.has_change(replica)
                 && self.watch_notified(replica).is_none()
         })
@@ -57,7 +57,7 @@ impl<'a> Judge<'a> {
         }
         // Without such an exit, a missing replica is one that an earlier change has left down.
         let exit = self.observed.exits.iter().find(|exit| {
-            is_same_run(slot, &exit.id)
+            slot.is_same_run(&exit.id)
                 && exit.receipt.revision >= self.rollout.change.revision
                 && self.rollout.broken_by(&exit.id).is_none()
         });
@@ -92,8 +92,8 @@ impl<'a> Judge<'a> {
         if self.rollout.change.is_urgent {
             return pending;
         }
-        if pending.iter().any(|replica| self.is_canary(&replica.id)) {
-            pending.retain(|replica| self.is_canary(&replica.id));
+        if pending.iter().any(|replica| self.is_canary(replica.id.task)) {
+            pending.retain(|replica| self.is_canary(replica.id.task));
             return pending;
         }
         if !progress.steps.is_empty() {

@@ -4,7 +4,13 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
 use keyhole_domain::{NodeId, Revision, TaskId, Timestamp, ValueKey};
-use keyhole_state::{OwnerRef, Platform, ReplicaRef, Step};
+use keyhole_state::{OwnerRef, Platform, ReplicaRef, RolloutChange, Step};
+
+const SIGKILL: i32 = 9;
+/// SIGINT, SIGKILL and SIGTERM, with which people and platforms stop programs.
+const STOP_SIGNALS: [i32; 3] = [2, SIGKILL, 15];
+/// A shell or an init process reports its child's signal as this number plus the signal.
+const SIGNAL_CODE_BASE: i32 = 128;
 
 /// The result of one poll.
 #[derive(Debug, Clone, Default)]
@@ -94,13 +100,28 @@ pub enum Health {
     Unknown,
 }
 
-/// When a task was last notified, or first read a version.
+/// Which files a run has received. A revision of the cluster stands for the versions that all files had
+/// then. Unlike a time, it can be compared exactly with a change.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
 pub struct Receipt {
-    /// The revision that the node was serving. Unlike a time, it can be compared exactly with a
-    /// change.
+    /// The files with which the run began.
+    pub first: Revision,
+    /// The files that its task had when it was last notified, or first read a version.
     pub revision: Revision,
+    /// When that was.
     pub at: Timestamp,
+}
+
+impl Receipt {
+    /// Whether the run has received this change or a later one.
+    pub fn includes(self, change: &RolloutChange) -> bool {
+        self.revision >= change.revision
+    }
+
+    /// Whether the run began with the files from before this change.
+    pub fn began_before(self, change: &RolloutChange) -> bool {
+        self.first < change.revision
+    }
 }
 
 /// A running replica.
@@ -116,7 +137,6 @@ pub struct Replica {
     pub health_since: Timestamp,
     /// The platform's explanation, unless the replica is healthy.
     pub detail: Option<String>,
-    /// When it got its newest version.
     pub receipt: Receipt,
     /// Whether the replica holds a version of a changed secret that differs from its files.
     pub is_outdated: bool,
@@ -158,6 +178,27 @@ pub enum ExitStatus {
     Unknown,
 }
 
+impl ExitStatus {
+    pub(super) fn signal(self) -> Option<i32> {
+        match self {
+            Self::Signal(signal) => Some(signal),
+            Self::Code(code) if code > SIGNAL_CODE_BASE => Some(code - SIGNAL_CODE_BASE),
+            Self::Killed => Some(SIGKILL),
+            _ => None,
+        }
+    }
+
+    pub(super) fn is_error(self) -> bool {
+        match self {
+            Self::Code(0) | Self::Stopped | Self::Unknown => false,
+            Self::Killed | Self::OutOfMemory => true,
+            Self::Code(_) | Self::Signal(_) => {
+                self.signal().is_none_or(|signal| !STOP_SIGNALS.contains(&signal))
+            }
+        }
+    }
+}
+
 /// The exit of a main process.
 #[derive(Debug, Clone)]
 pub struct Exit {
@@ -165,7 +206,6 @@ pub struct Exit {
     pub started_at: Timestamp,
     pub at: Timestamp,
     pub status: ExitStatus,
-    /// When it got its newest version.
     pub receipt: Receipt,
     /// Whether a restart policy has started it again.
     pub is_restarted: bool,
@@ -173,8 +213,10 @@ pub struct Exit {
     pub can_start: bool,
     /// Whether its unit or container no longer exists.
     pub is_removed: bool,
-    /// Set if its unit stays active without a process: what it has read. Empty if that is unknown.
-    pub active_with: Option<Vec<ValueKey>>,
+    /// Whether its unit stays active without a process.
+    pub is_active: bool,
+    /// The last version of each secret that it has read or was notified of, if its node knows them.
+    pub values: Option<Vec<ValueKey>>,
 }
 
 /// A restart that has not led to a running replica.

@@ -37,15 +37,14 @@ impl Judge<'_> {
             (replica.health == Health::Unhealthy
                 || (was_repairing && replica.health == Health::Starting))
                 && replica.health_since <= change.at
-                && (replica.id.platform == Platform::Pod
-                    || replica.receipt.revision < change.revision)
+                && (replica.id.platform == Platform::Pod || !replica.receipt.includes(change))
         };
         let mut earlier = self
             .observed
             .replicas
             .iter()
             .filter(|replica| {
-                replica.id.platform != Platform::Job && replica.started_at <= change.at
+                replica.id.platform != Platform::Job && replica.receipt.began_before(change)
             })
             .peekable();
         self.observed.unresponsive.is_empty()

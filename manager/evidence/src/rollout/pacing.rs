@@ -6,7 +6,7 @@ use std::time::Duration;
 
 use keyhole_state::{Finding, FindingKind, Platform, ReplicaRef, RolloutProgress, Step};
 
-use super::faults::Fault;
+use super::blame::Fault;
 use super::successors::Occupant;
 use super::{ExitStatus, FailedRestart, Health, Judge, PROGRESS_TIMEOUT, Phase, Replica, finding};
 
@@ -49,12 +49,6 @@ impl<'a> Judge<'a> {
         }
     }
 
-    pub(super) fn is_canary(self, replica: &ReplicaRef) -> bool {
-        self.state
-            .running_or_ended_task(&replica.task)
-            .is_some_and(|task| self.state.is_canary(task))
-    }
-
     /// How long to wait for a read. A slow starter must meet a bad value before the next replica does,
     /// but a program that reads only on demand must not stall the rollout.
     pub(super) fn read_timeout(self, first_read_after: Option<Duration>) -> Duration {
@@ -71,7 +65,7 @@ impl<'a> Judge<'a> {
     fn new_restart(self, replica: &ReplicaRef) -> Step {
         let mut replica = replica.clone();
         // The replacement of a canary pod would get the current version.
-        if replica.platform == Platform::Pod && self.is_canary(&replica) {
+        if replica.platform == Platform::Pod && self.is_canary(replica.task) {
             replica.platform = Platform::Supervised;
         }
         Step {
@@ -92,7 +86,7 @@ impl<'a> Judge<'a> {
             };
             if fault.change.revision < self.rollout.change.revision
                 && (fault.change.is_canary || self.service.spec.on_rotate().is_some())
-                && (fault.predates_change() || !self.is_from_unit(exit))
+                && (fault.is_in_place || !self.is_from_unit(exit))
                 && progress.pause.is_none()
                 && progress.steps.len() < MAX_BATCH
                 && !progress.steps.iter().any(|step| step.replica.is_same_slot(&exit.id))
@@ -358,15 +352,7 @@ impl<'a> Judge<'a> {
         obstacle: Option<&Finding>,
         progress: &RolloutProgress,
     ) -> Option<Finding> {
-        let fault = faults.iter().find(|fault| {
-            let has_crashed = fault.exit.is_some() && self.is_restartable(&fault.finding.replica);
-            let is_looping =
-                fault.exit.is_none() && fault.finding.kind == FindingKind::KeepsExiting;
-            let is_fatal = has_crashed
-                || is_looping
-                || (!self.service.spec.restarts() && fault.predates_change());
-            is_fatal && fault.change.revision == self.rollout.change.revision
-        });
+        let fault = faults.iter().find(|fault| self.is_fatal(fault));
         let is_late =
             !progress.is_dormant && self.observed.now.since(progress.active_at) > PROGRESS_TIMEOUT;
         let permanent = obstacle.filter(|obstacle| match obstacle.kind {

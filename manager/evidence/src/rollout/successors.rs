@@ -25,16 +25,6 @@ impl<'a> Occupant<'a> {
     }
 }
 
-/// Whether `other` is still the run `original`, rather than a successor. A pod that is to be
-/// evicted stays the same while its containers restart.
-pub(super) fn is_same_run(original: &ReplicaRef, other: &ReplicaRef) -> bool {
-    if original.platform == Platform::Pod {
-        original.task == other.task
-    } else {
-        original.is_same_slot(other) && original.run == other.run
-    }
-}
-
 impl<'a> Judge<'a> {
     pub(super) fn last_exit(self, slot: &ReplicaRef) -> Option<&'a Exit> {
         self.observed
@@ -116,7 +106,7 @@ impl<'a> Judge<'a> {
         for (slot, since, named) in by_name {
             let original = named
                 .iter()
-                .filter(|replica| is_same_run(slot, &replica.id))
+                .filter(|replica| slot.is_same_run(&replica.id))
                 .max_by_key(|replica| replica.id.task == slot.task);
             let successor =
                 named.iter().max_by_key(|replica| (replica.is_outdated, replica.has_read));

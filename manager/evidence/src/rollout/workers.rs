@@ -5,7 +5,7 @@
 use keyhole_domain::Timestamp;
 use keyhole_state::{Finding, FindingKind, Platform, ReplicaRef};
 
-use super::faults::REPEATED_EXITS;
+use super::blame::REPEATED_EXITS;
 use super::{Health, Judge, RECOVERY_PERIOD, Replica, WATCH_PERIOD, WorkerFailures, finding};
 
 impl WorkerFailures {
@@ -25,15 +25,19 @@ impl Judge<'_> {
         self,
         replica: &Replica,
     ) -> impl Iterator<Item = &WorkerFailures> {
-        replica.worker_failures.iter().filter(move |failures| {
-            let since = self.observed.failing_since.get(&failures.program);
-            replica.health == Health::Healthy
-                && replica.id.platform != Platform::Job
-                && !self.rollout.is_idle()
-                && self.last_received_change(replica.receipt, replica.started_at).is_some()
-                && failures.first_at.since(replica.receipt.at) <= WATCH_PERIOD
-                && since.is_some_and(|since| *since > self.routine_until())
-        })
+        let is_server = replica.health == Health::Healthy && replica.id.platform != Platform::Job;
+        let is_under_watch = !self.rollout.is_idle()
+            && self.is_watched(replica.started_at)
+            && self.received_changes(replica.id.task, replica.receipt).next().is_some();
+        let candidates =
+            if is_server && is_under_watch { &replica.worker_failures[..] } else { &[] };
+        candidates
+            .iter()
+            .filter(|failures| failures.first_at.since(replica.receipt.at) <= WATCH_PERIOD)
+            .filter(move |failures| {
+                let since = self.observed.failing_since.get(&failures.program);
+                since.is_some_and(|since| *since > self.routine_until())
+            })
     }
 
     /// Failures that began by this time are routine. Those of one bad value must not excuse the next one.

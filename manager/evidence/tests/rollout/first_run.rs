@@ -59,8 +59,8 @@ fn an_active_one_shot_unit_is_reported_while_it_has_another_version() {
     for (on_rotate, is_reported) in [("restart", true), ("none", false)] {
         let mut world = stopped_service(Platform::Job, on_rotate);
         world.exits[0].id.name = r"wg\x2d0.service".to_owned();
-        world.exits[0].active_with =
-            Some(vec![ValueKey { secret: secret(), version: Version::FIRST }]);
+        world.exits[0].is_active = true;
+        world.exits[0].values = Some(vec![ValueKey { secret: secret(), version: Version::FIRST }]);
         world.rotate(Value::Good);
         world.wait(5_000);
         let command = world.problem(ProblemKind::Restart).map(|problem| problem.command);

@@ -1,11 +1,11 @@
 //! What counts as evidence for a change, and against it.
 
-use keyhole_domain::Version;
+use keyhole_domain::{ValueKey, Version};
 use keyhole_evidence::rollout::{ExitStatus, Phase};
 use keyhole_state::Platform;
 use keyhole_state::problems::ProblemKind;
 
-use crate::world::{Value, World};
+use crate::world::{Value, World, secret_id};
 
 #[test]
 fn failing_workers_pause_a_rollout_unless_they_failed_before() {
@@ -94,4 +94,27 @@ fn an_unrelated_update_does_not_make_failing_workers_routine() {
     world.rotate(Value::WorkersFail);
     world.wait(120);
     assert_eq!(world.min_serving, 2);
+}
+
+#[test]
+fn a_crash_counts_only_against_a_version_that_the_run_has_read() {
+    let new = Version::FIRST.next();
+    for (secret, version, is_blamed) in
+        [(0, new, true), (0, Version::FIRST, false), (1, Version::FIRST, false)]
+    {
+        let mut world = World::new(Platform::Unit, "none");
+        world.rotate(Value::Good);
+        world.exit_after_signal(0, ExitStatus::Code(1));
+        world.exits[0].values = Some(vec![ValueKey { secret: secret_id(secret), version }]);
+        assert_eq!(!world.problems().is_empty(), is_blamed, "secret {secret}, version {version}");
+    }
+}
+
+#[test]
+fn a_crash_of_another_replica_does_not_count_against_a_canary() {
+    let mut world = World::new(Platform::Unit, "none");
+    world.begin_canary(Value::Good);
+    world.restart(1);
+    world.stop(1, ExitStatus::Code(1));
+    assert_eq!(world.problems(), []);
 }

@@ -233,7 +233,7 @@ impl World {
     }
 
     pub(crate) fn receipt(&self) -> Receipt {
-        Receipt { revision: self.state.revision(), at: self.now }
+        Receipt { first: self.state.revision(), revision: self.state.revision(), at: self.now }
     }
 
     pub(crate) fn reloads(&self) -> bool {

@@ -43,10 +43,12 @@ impl ExitLog {
         // A unit's cgroup is removed when its program exits, and cannot be identified after that.
         let workload = Workload::identify(&self.cgroups, &task, container);
         let container = container.map(str::to_owned);
+        let first_read = Some(self.revision());
         let exits = self.clone();
         self.runtime.spawn_blocking(move || {
             if let Some(main) = find_main_process(cgroup, candidate) {
                 let mut run = exits.describe(&task, &main, container.as_deref());
+                run.first_read = first_read;
                 if workload != Workload::Process {
                     run.workload = workload;
                 }

@@ -65,7 +65,15 @@ impl Table {
             for (process, program) in processes {
                 let service = service.clone();
                 let workload = Workload::Process;
-                let run = Run { task, service, process, program, workload, is_ordered: is_restart };
+                let run = Run {
+                    task,
+                    service,
+                    process,
+                    program,
+                    workload,
+                    is_ordered: is_restart,
+                    first_read: None,
+                };
                 self.watched.entry((task, process)).or_insert((run, None));
             }
         }
@@ -84,6 +92,7 @@ fn decode_exit(bytes: &[u8], values: Values) -> Option<Exit> {
             program: end.program,
             workload: Workload::Process,
             is_ordered: end.restart,
+            first_read: None,
         },
         started_at: Timestamp(end.started_at),
         at,

@@ -33,8 +33,12 @@ impl ReceivedVersions {
         self.last_at = at;
     }
 
-    pub fn values(&self) -> impl Iterator<Item = ValueKey> {
-        self.versions.iter().map(|(&secret, &(version, _))| ValueKey { secret, version })
+    /// Empty if the list may be incomplete.
+    pub fn values(&self) -> Vec<ValueKey> {
+        if self.versions.len() > MAX_KEPT_VERSIONS {
+            return Vec::new();
+        }
+        self.versions.iter().map(|(&secret, &(version, _))| ValueKey { secret, version }).collect()
     }
 
     pub(super) fn is_new_at(&self, at: Timestamp) -> bool {
@@ -42,8 +46,9 @@ impl ReceivedVersions {
     }
 
     pub(super) fn forget_if_many(&mut self) {
-        if self.versions.len() > MAX_KEPT_VERSIONS {
-            self.versions.clear();
+        // One entry too many marks the list as incomplete, also after further reads.
+        while self.versions.len() > MAX_KEPT_VERSIONS + 1 {
+            self.versions.pop_last();
         }
     }
 

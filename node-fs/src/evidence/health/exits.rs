@@ -38,6 +38,9 @@ pub(super) fn report(
         if !exit.is_replaced {
             add_current_state(&mut report, exit, &platforms.query(&exit.run.workload));
         }
+        let values = exit.versions.values().into_iter();
+        report.versions =
+            values.map(|value| (value.secret.to_string(), value.version.get())).collect();
         reports.push(report);
     }
     reports
@@ -57,12 +60,7 @@ fn add_current_state(report: &mut v1::ExitReport, exit: &mut Exit, state: &Workl
             exit.is_replaced = true;
             exit.report = Some(report.encode_to_vec());
         }
-        WorkloadState::Unit(unit) if unit.remains_active() => {
-            report.is_active = true;
-            let values = exit.versions.values();
-            report.versions =
-                values.map(|value| (value.secret.to_string(), value.version.get())).collect();
-        }
+        WorkloadState::Unit(unit) => report.is_active = unit.remains_active(),
         _ => {}
     }
 }
@@ -138,7 +136,7 @@ fn classify(exit: &mut Exit, running: &[&Replica], platforms: &mut Platforms) ->
         report.is_unasked = verdict == Verdict::No;
     }
     report.is_restarted |= !is_final && !report.is_stopped && state.always_restarts();
-    report.run = Some(run_report(run.task, run.process, &status, exit.started_at, exit.receipt));
+    report.run = Some(run_report(run, &status, exit.started_at, exit.receipt));
     if is_final {
         exit.report = Some(report.encode_to_vec());
     }

@@ -179,7 +179,7 @@ impl<'a> ReplicaSearch<'a> {
             .filter_map(|pid| ProcessHandle::open(members.processes.get(pid)?.id(*pid)))
             .collect();
         handles.sort_by_key(|process| process.id.start_order());
-        let (run, mut status) = match handles.first() {
+        let (mut run, mut status) = match handles.first() {
             Some(main) => self.describe(task, main)?,
             None => idle_pod(task)?,
         };
@@ -199,6 +199,7 @@ impl<'a> ReplicaSearch<'a> {
             exits.watch(Run { process: process.id, ..run.clone() }, process);
         }
 
+        run.first_read = exits.first_read(&run);
         let started_at = handles.last().map_or(task.since, |newest| started_at(newest.id));
         let receipt = exits.receipt(task.id).unwrap_or_default();
         let failed_reload = self.judge_unit(request, assigned, &run, &mut status);
@@ -207,7 +208,7 @@ impl<'a> ReplicaSearch<'a> {
         let first_read = usage.first_read_since(earliest_start);
         let processes: Vec<_> = handles.iter().map(|process| process.id).collect();
         let report = v1::ReplicaReport {
-            run: Some(run_report(task.id, run.process, &status, started_at, receipt)),
+            run: Some(run_report(&run, &status, started_at, receipt)),
             health: status.health.into(),
             // No survey may have seen the unit between two failed reloads.
             health_since: failed_reload.map_or(health_since, |last| last.at.max(health_since)).0,
@@ -305,6 +306,7 @@ fn idle_pod(task: &Task) -> Option<(Run, RunStatus)> {
         program: String::new(),
         workload: Workload::Pod(task.pod()?.to_string()),
         is_ordered: false,
+        first_read: None,
     };
     let detail = Some("none of its containers that mount the volume is running".to_owned());
     let status = RunStatus {

@@ -109,8 +109,8 @@ impl Report<'_> {
         let is_earlier_fault = finding.kind == FindingKind::Unhealthy
             && judge.observed.replicas.iter().any(|replica| {
                 replica.id == finding.replica
-                    && replica.started_at < change.at
-                    && replica.receipt.revision < change.revision
+                    && replica.receipt.began_before(change)
+                    && !replica.receipt.includes(change)
             });
         if is_earlier_fault || finding.kind == FindingKind::Refused {
             return ("fix that cause; to list the tasks", self.ps_command());

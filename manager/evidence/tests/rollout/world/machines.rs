@@ -142,7 +142,7 @@ impl World {
         app.versions = versions;
         app.notified = versions;
         app.read_at = self.now;
-        app.receipt = Receipt { revision, at: self.now };
+        app.receipt = Receipt { first: revision, revision, at: self.now };
         app.started_at = self.now;
         app.is_running = true;
         app.has_power = true;
@@ -161,7 +161,8 @@ impl World {
                 is_restarted: self.has_restart_policy,
                 can_start: status != ExitStatus::Stopped,
                 is_removed: false,
-                active_with: None,
+                is_active: false,
+                values: None,
             });
             self.end_task(number);
         }
@@ -218,7 +219,7 @@ impl World {
 
     fn record_receipt(&mut self, number: usize) {
         let (_, revision) = self.files(&self.apps[number]);
-        self.apps[number].receipt = Receipt { revision, at: self.now };
+        self.apps[number].receipt = Receipt { revision, at: self.now, ..self.apps[number].receipt };
     }
 
     /// A running program reads its files again.
@@ -334,7 +335,7 @@ impl World {
         {
             replica.health = Health::Unhealthy;
             replica.health_since = receipt.at;
-            replica.receipt = receipt;
+            replica.receipt = Receipt { first: app.receipt.first, ..receipt };
         }
         replica
     }
