@@ -13,18 +13,17 @@ mod first_run;
 mod notifications;
 mod observation;
 mod outage;
-mod owners;
 mod pacing;
 mod replicas;
-mod successors;
+mod supervisor;
 mod text;
 mod workers;
 
 use std::time::Duration;
 
-use keyhole_domain::{NodeId, OnRotate, TaskId};
+use keyhole_domain::{NodeId, TaskId};
 use keyhole_state::{
-    Finding, FindingKind, Mismatch, Platform, ReplicaRef, Rollout, RolloutProgress, Service, State,
+    Finding, FindingKind, Mismatch, ReplicaRef, Rollout, RolloutProgress, Service, State,
     TaskAdmission,
 };
 
@@ -222,15 +221,6 @@ impl<'a> Judge<'a> {
         self.outdated().filter(move |replica| {
             !self.can_update(replica) || (self.service.spec.restarts() && replica.stays_unknown())
         })
-    }
-
-    /// Whether a replica is meant to keep running, and something can start it again.
-    fn is_restartable(self, replica: &ReplicaRef) -> bool {
-        match replica.platform {
-            Platform::Unit | Platform::Container | Platform::Pod | Platform::Supervised => true,
-            Platform::Process => self.service.spec.on_rotate() == Some(OnRotate::TERMINATE),
-            Platform::Job => false,
-        }
     }
 
     /// Returns a replica's health, counting a crash loop and a start that takes too long as unhealthy.

@@ -1,160 +1,172 @@
-//! Keeps the record of what a change has broken, until the service has recovered.
+//! Keeps the record of what a change has broken, which `keyhole status` shows. The *lost* replicas in it
+//! have crashed, and have to run again.
+//!
+//! Invariant: the record ends only on evidence of a recovery, or of the workload's removal.
 
-use keyhole_state::{
-    Finding, FindingKind, Platform, ReplicaRef, RolloutChange, RolloutProgress, ServiceFailure,
-};
+use keyhole_domain::Timestamp;
+use keyhole_state::{FindingKind, Platform, ReplicaRef, RolloutProgress, ServiceFailure};
 
 use super::blame::{Fault, REPEATED_EXITS};
-use super::successors::Occupant;
-use super::{Exit, ExitStatus, Health, Judge, RECOVERY_PERIOD, Replica};
+use super::supervisor::Occupant;
+use super::{ExitStatus, Health, Judge, RECOVERY_PERIOD, Replica};
 
 /// This bounds the size of a rollout's row.
 const MAX_LOST: usize = 1024;
 
 impl<'a> Judge<'a> {
-    /// Whether the recorded failure began in this replica's slot.
-    pub(super) fn has_failed(self, slot: &ReplicaRef) -> bool {
-        let failure = self.rollout.progress.failure.as_ref();
-        failure.is_some_and(|failure| failure.finding.replica.is_same_slot(slot))
-    }
-
-    /// Whether the replica was free of crash loops before the fault's change. A change is not to
-    /// blame for a crash loop that began before it.
-    fn was_healthy_before(self, fault: &Fault<'_>) -> bool {
-        let earlier_crashes = self.observed.exits.iter().filter(|exit| {
-            exit.status.is_error()
-                && exit.id.platform == fault.finding.replica.platform
-                && (!exit.id.has_stable_name() || exit.id.is_same_slot(&fault.finding.replica))
-                && exit.receipt.revision < fault.change.revision
-                && exit.at <= fault.started_at
-                && fault.change.at.since(exit.at) < RECOVERY_PERIOD
-        });
-        earlier_crashes.count() < REPEATED_EXITS
-    }
-
-    /// Records new faults as the service's failure, and clears the failure after a recovery.
+    /// Records new faults as the service's failure, and clears the failure when it is over.
     pub(super) fn track_failure(self, faults: &[Fault<'_>], progress: &mut RolloutProgress) {
-        self.record_faults(faults, progress);
-        self.clear_recovered(progress);
-    }
-
-    fn record_faults(self, faults: &[Fault<'_>], progress: &mut RolloutProgress) {
         for fault in faults {
-            if progress.failure.is_none() && !self.was_healthy_before(fault) {
-                continue;
-            }
-            let failure = progress.failure.get_or_insert_with(|| ServiceFailure {
-                change: fault.change.clone(),
-                finding: fault.finding.clone(),
-                lost: Vec::new(),
-                since: fault.change.revision.index,
-            });
-            let rank = |finding: &Finding, change: &RolloutChange| {
-                (finding.kind != FindingKind::FirstRunFailed, change.revision)
-            };
-            if rank(&failure.finding, &failure.change) < rank(&fault.finding, fault.change) {
-                failure.change = fault.change.clone();
-                failure.finding = fault.finding.clone();
-            }
-            // Without a stable name, each round of a crash loop would count as another replica.
-            let replica = &fault.finding.replica;
-            let is_first_round = fault.is_in_place && fault.change.revision.index == failure.since;
-            if fault.exit.is_some_and(|exit| fault.is_in_place || !self.is_from_unit(exit))
-                && replica.platform != Platform::Job
-                && (replica.has_stable_name() || is_first_round)
-                && failure.lost.len() < MAX_LOST
-                && !failure.lost.iter().any(|lost| lost.is_same_slot(replica))
-            {
-                failure.lost.push(replica.clone());
+            if progress.failure.is_some() || !self.was_crashing_before(fault) {
+                self.record(fault, &mut progress.failure);
             }
         }
-    }
-
-    /// Whether the failed units, containers or pods have all been removed, and nothing else runs.
-    fn is_workload_removed(self, failure: &ServiceFailure) -> bool {
-        let observed = self.observed;
-        let is_removed = |slot: &ReplicaRef| {
-            observed.has_answered(slot.node)
-                && match self.last_exit(slot) {
-                    Some(exit) => exit.is_removed && slot.has_stable_name(),
-                    // The exits of a deleted pod are left out.
-                    None => !self.service.spec.pods.is_empty(),
-                }
-        };
-        observed.replicas.is_empty()
-            && observed.unresponsive.is_empty()
-            && failure.lost.iter().chain([&failure.finding.replica]).all(is_removed)
-    }
-
-    fn clear_recovered(self, progress: &mut RolloutProgress) {
-        if progress.failure.take_if(|failure| self.is_workload_removed(failure)).is_some() {
+        let Some(failure) = &mut progress.failure else { return };
+        if self.is_workload_removed(failure) {
+            progress.failure = None;
             progress.judged_until = self.observed.now;
             // A paused batch would wait forever for the successors.
             if progress.pause.take().is_some() {
                 progress.steps.clear();
             }
+            return;
         }
-        if let Some(failure) = &mut progress.failure {
-            failure.lost.retain(|lost| {
-                !self.is_recreated(lost) && !self.has_completed(lost) && !self.is_unwanted(lost)
-            });
-        }
-        if progress.failure.as_ref().is_some_and(|failure| self.has_recovered(failure)) {
+        failure.lost.retain(|lost| self.has_to_return(lost));
+        if self.has_recovered(failure) {
             progress.failure = None;
-            // Pick a time between the last fault and now, with a margin for clock skew on both
-            // sides.
+            // This is between the last fault and now, with a margin for clock skew on both sides.
             progress.judged_until = self.observed.now.saturating_sub(RECOVERY_PERIOD / 2);
         }
+    }
+
+    /// Whether the recorded failure began in this slot.
+    pub(super) fn has_failed(self, slot: &ReplicaRef) -> bool {
+        let failure = self.rollout.progress.failure.as_ref();
+        failure.is_some_and(|failure| failure.finding.replica.is_same_slot(slot))
     }
 
     pub(super) fn occupants_of_lost(self, failure: &ServiceFailure) -> Vec<Occupant<'a>> {
         self.occupants(failure.lost.iter().map(|lost| (lost, failure.since)))
     }
 
-    /// Whether a failure is over. Recovery needs evidence: a replica that stays healthy, or a job
-    /// that has succeeded since.
-    fn has_recovered(self, failure: &ServiceFailure) -> bool {
-        let observed = self.observed;
-        let is_steady = |replica: &Replica| {
-            self.health(replica) == Health::Healthy
-                && replica.observed_at.since(replica.health_since) >= RECOVERY_PERIOD
-        };
-        let crashes = observed
+    /// A change has not caused a crash loop that was under way in the minute before it.
+    fn was_crashing_before(self, fault: &Fault<'_>) -> bool {
+        let slot = &fault.finding.replica;
+        let earlier_crashes = self
+            .observed
             .exits
             .iter()
-            .filter(|exit| exit.status.is_error() || self.exit_fault(exit).is_some());
-        let last_crash = crashes.map(|exit| exit.at).max().unwrap_or(failure.change.at);
-        let has_succeeded =
-            |exit: &Exit| exit.status == ExitStatus::Code(0) && exit.started_at > last_crash;
-        if failure.finding.kind == FindingKind::FirstRunFailed
-            && observed.exits.iter().any(has_succeeded)
-        {
-            return true;
+            .filter(|exit| exit.status.is_error() && !exit.receipt.includes(fault.change))
+            .filter(|exit| exit.id.platform == slot.platform)
+            .filter(|exit| !slot.has_stable_name() || exit.id.is_same_slot(slot))
+            .filter(|exit| {
+                exit.at <= fault.started_at && fault.change.at.since(exit.at) < RECOVERY_PERIOD
+            });
+        earlier_crashes.count() >= REPEATED_EXITS
+    }
+
+    fn record(self, fault: &Fault<'_>, failure: &mut Option<ServiceFailure>) {
+        let failure = failure.get_or_insert_with(|| ServiceFailure {
+            change: fault.change.clone(),
+            finding: fault.finding.clone(),
+            lost: Vec::new(),
+            since: fault.change.revision.index,
+        });
+        // Any other fault outranks a job's first run. Otherwise, the newest change counts.
+        let recorded_rank =
+            (failure.finding.kind != FindingKind::FirstRunFailed, failure.change.revision);
+        let new_rank = (fault.finding.kind != FindingKind::FirstRunFailed, fault.change.revision);
+        if new_rank > recorded_rank {
+            failure.change = fault.change.clone();
+            failure.finding = fault.finding.clone();
         }
-        let is_acceptable = |replica: &Replica| {
-            if replica.id.is_same_slot(&failure.finding.replica) {
-                is_steady(replica)
-            } else {
-                self.health(replica) == Health::Healthy || replica.health_since < failure.change.at
-            }
-        };
-        // A new change resets the count of a replica's failing workers, and may not end their failures.
-        let is_too_early = failure.finding.kind == FindingKind::KeepsExiting
-            && observed.now.since(self.rollout.change.at) < RECOVERY_PERIOD;
-        let is_batch_whole = self
-            .occupants_of_batch(&self.rollout.progress)
+        if failure.lost.len() < MAX_LOST && self.loses_another_replica(fault, failure) {
+            failure.lost.push(fault.finding.replica.clone());
+        }
+    }
+
+    fn loses_another_replica(self, fault: &Fault<'_>, failure: &ServiceFailure) -> bool {
+        let slot = &fault.finding.replica;
+        let is_listed = failure.lost.iter().any(|lost| lost.is_same_slot(slot));
+        if is_listed || fault.exit.is_none() || slot.platform == Platform::Job {
+            return false;
+        }
+        if slot.has_stable_name() {
+            return !self.is_inside_unit(fault);
+        }
+        // Each round of a crash loop has a new name, so only a run from before the failure counts.
+        fault.is_in_place && fault.change.revision.index == failure.since
+    }
+
+    fn has_to_return(self, lost: &ReplicaRef) -> bool {
+        // A unit or container may run again and succeed, as a database migration does.
+        let later_exit = self.observed.last_exit(lost).filter(|exit| exit.id.run != lost.run);
+        if lost.has_stable_name() && later_exit.is_some_and(|exit| exit.has_completed()) {
+            return false;
+        }
+        self.observed.running_in(lost).is_some() || self.supervisor(lost).needs_successor(lost)
+    }
+
+    /// Whether everything that has failed has been removed, and nothing else runs.
+    fn is_workload_removed(self, failure: &ServiceFailure) -> bool {
+        let observed = self.observed;
+        let is_nothing_running = observed.replicas.is_empty() && observed.unresponsive.is_empty();
+        let mut failed = failure.lost.iter().chain([&failure.finding.replica]);
+        is_nothing_running
+            && failed.all(|slot| {
+                observed.has_answered(slot.node) && self.supervisor(slot).is_removed(slot)
+            })
+    }
+
+    /// Recovery needs evidence: a replica that stays healthy, or a job that has succeeded since.
+    fn has_recovered(self, failure: &ServiceFailure) -> bool {
+        let observed = self.observed;
+        let last_crash = self.last_crash().unwrap_or(failure.change.at);
+        let has_job_succeeded = observed
+            .exits
             .iter()
-            .all(|occupant| occupant.replica().is_some());
-        !is_too_early
-            && is_batch_whole
-            && observed.unresponsive.is_empty()
-            && self.observed.has_answered(failure.finding.replica.node)
-            && observed.now.since(last_crash) >= RECOVERY_PERIOD
-            && observed.replicas.iter().all(is_acceptable)
-            && self
-                .occupants_of_lost(failure)
-                .iter()
-                .all(|occupant| occupant.replica().is_some_and(is_steady))
-            && (observed.replicas.iter().any(is_steady) || observed.exits.iter().any(has_succeeded))
+            .any(|exit| exit.status == ExitStatus::Code(0) && exit.started_at > last_crash);
+        let quiet_since = match failure.finding.kind {
+            FindingKind::FirstRunFailed if has_job_succeeded => return true,
+            // A new change resets the count of failing workers, and may not end their failures.
+            FindingKind::KeepsExiting => last_crash.max(self.rollout.change.at),
+            _ => last_crash,
+        };
+        let is_reported =
+            observed.unresponsive.is_empty() && observed.has_answered(failure.finding.replica.node);
+        if !is_reported || observed.now.since(quiet_since) < RECOVERY_PERIOD {
+            return false;
+        }
+        let has_evidence =
+            has_job_succeeded || observed.replicas.iter().any(|replica| self.is_steady(replica));
+        has_evidence && self.are_all_back(failure)
+    }
+
+    fn last_crash(self) -> Option<Timestamp> {
+        let exits = self.observed.exits.iter();
+        let crashes =
+            exits.filter(|exit| exit.status.is_error() || self.exit_fault(exit).is_some());
+        crashes.map(|exit| exit.at).max()
+    }
+
+    fn are_all_back(self, failure: &ServiceFailure) -> bool {
+        let mut batch = self.occupants_of_steps(&self.rollout.progress.steps).into_iter();
+        let is_batch_running = batch.all(|occupant| occupant.replica().is_some());
+        let mut lost = self.occupants_of_lost(failure).into_iter().map(Occupant::replica);
+        let are_lost_steady =
+            lost.all(|replica| replica.is_some_and(|replica| self.is_steady(replica)));
+        let are_others_well = self.observed.replicas.iter().all(|replica| {
+            if replica.id.is_same_slot(&failure.finding.replica) {
+                return self.is_steady(replica);
+            }
+            // A replica that was unhealthy before the change is no part of this failure.
+            self.health(replica) == Health::Healthy || replica.health_since < failure.change.at
+        });
+        is_batch_running && are_lost_steady && are_others_well
+    }
+
+    fn is_steady(self, replica: &Replica) -> bool {
+        self.health(replica) == Health::Healthy
+            && replica.observed_at.since(replica.health_since) >= RECOVERY_PERIOD
     }
 }

@@ -8,7 +8,7 @@ use std::cmp::Reverse;
 
 use keyhole_state::{Finding, FindingKind, Platform, RolloutProgress, Step};
 
-use super::successors::Occupant;
+use super::supervisor::Occupant;
 use super::{ExitStatus, Health, Judge, Replica, finding};
 
 impl<'a> Judge<'a> {
@@ -71,11 +71,12 @@ impl<'a> Judge<'a> {
             Occupant::Nobody
                 if self.is_notifying && slot.has_stable_name() && self.has_failed(slot) =>
             {
-                self.last_exit(slot).is_some_and(|exit| exit.is_removed)
+                self.observed.last_exit(slot).is_some_and(|exit| exit.is_removed)
             }
             Occupant::Nobody if self.observed.has_answered(slot.node) => {
                 !self.is_restartable(slot)
                     || self
+                        .observed
                         .last_exit(slot)
                         .is_none_or(|exit| exit.status == ExitStatus::Stopped || exit.is_removed)
             }

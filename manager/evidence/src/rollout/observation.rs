@@ -84,6 +84,18 @@ impl Observation {
         self.owners.get_key_value(pod.owner.as_deref()?)
     }
 
+    pub(super) fn running_in(&self, slot: &ReplicaRef) -> Option<&Replica> {
+        self.replicas.iter().find(|replica| replica.id.is_same_slot(slot))
+    }
+
+    pub(super) fn last_exit(&self, slot: &ReplicaRef) -> Option<&Exit> {
+        self.exits.iter().filter(|exit| exit.id.is_same_slot(slot)).max_by_key(|exit| exit.at)
+    }
+
+    pub(super) fn failed_restart(&self, run: &ReplicaRef) -> Option<&FailedRestart> {
+        self.failed_restarts.iter().find(|failed| failed.task == run.task && failed.run == run.run)
+    }
+
     pub fn has_answered(&self, node: NodeId) -> bool {
         !self.unresponsive.contains(&node) && !self.offline.contains(&node)
     }
@@ -217,6 +229,12 @@ pub struct Exit {
     pub is_active: bool,
     /// The last version of each secret that it has read or was notified of, if its node knows them.
     pub values: Option<Vec<ValueKey>>,
+}
+
+impl Exit {
+    pub(super) fn has_completed(&self) -> bool {
+        self.status == ExitStatus::Code(0) && !self.is_restarted
+    }
 }
 
 /// A restart that has not led to a running replica.

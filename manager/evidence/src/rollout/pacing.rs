@@ -7,11 +7,13 @@ use std::time::Duration;
 use keyhole_state::{Finding, FindingKind, Platform, ReplicaRef, RolloutProgress, Step};
 
 use super::blame::Fault;
-use super::successors::Occupant;
-use super::{ExitStatus, FailedRestart, Health, Judge, PROGRESS_TIMEOUT, Phase, Replica, finding};
+use super::supervisor::Occupant;
+use super::{ExitStatus, Health, Judge, PROGRESS_TIMEOUT, Phase, Replica, finding};
 
 /// Bounds the size of a rollout's row, and of a request to the nodes.
 const MAX_BATCH: usize = 1024;
+/// A new pod has its volume within this time, unless it finds no machine.
+const SCHEDULING_TIMEOUT: Duration = Duration::from_secs(30);
 
 impl<'a> Judge<'a> {
     /// Updates the batch, pauses the rollout or begins further restarts, and returns its phase.
@@ -56,13 +58,13 @@ impl<'a> Judge<'a> {
         twice.min(PROGRESS_TIMEOUT).max(self.monitor)
     }
 
-    fn order_for(self, replica: &Replica) -> Step {
+    pub(super) fn order_for(self, replica: &Replica) -> Step {
         let first_read_millis =
             replica.first_read_after.and_then(|time| time.as_millis().try_into().ok());
-        Step { first_read_millis, ..self.new_restart(&replica.id) }
+        Step { first_read_millis, ..self.order_for_run(&replica.id) }
     }
 
-    fn new_restart(self, replica: &ReplicaRef) -> Step {
+    pub(super) fn order_for_run(self, replica: &ReplicaRef) -> Step {
         let mut replica = replica.clone();
         // The replacement of a canary pod would get the current version.
         if replica.platform == Platform::Pod && self.is_canary(replica.task) {
@@ -86,18 +88,18 @@ impl<'a> Judge<'a> {
             };
             if fault.change.revision < self.rollout.change.revision
                 && (fault.change.is_canary || self.service.spec.on_rotate().is_some())
-                && (fault.is_in_place || !self.is_from_unit(exit))
+                && !self.is_inside_unit(fault)
                 && progress.pause.is_none()
                 && progress.steps.len() < MAX_BATCH
                 && !progress.steps.iter().any(|step| step.replica.is_same_slot(&exit.id))
             {
-                progress.steps.push(self.new_restart(&exit.id));
+                progress.steps.push(self.order_for_run(&exit.id));
             }
         }
     }
 
-    pub(super) fn occupants_of_batch(self, progress: &RolloutProgress) -> Vec<Occupant<'a>> {
-        self.occupants(progress.steps.iter().map(|step| (&step.replica, step.since)))
+    pub(super) fn is_for_earlier_change(self, step: &Step) -> bool {
+        step.change != self.rollout.change.revision.index
     }
 
     /// Returns what the batch is waiting for. A batch completes as a whole, because successors
@@ -107,12 +109,13 @@ impl<'a> Judge<'a> {
             return Vec::new();
         }
         let mut obstacles = Vec::new();
-        for step in &mut progress.steps {
-            if let Some(pod) = self.stuck_new_pod(step) {
-                *step = self.order_for(pod);
+        let occupants = self.occupants_of_steps(&progress.steps);
+        for (step, occupant) in progress.steps.iter_mut().zip(occupants) {
+            if let Some(new) = self.supervisor(&step.replica).reorder(step, occupant) {
+                *step = new;
             }
         }
-        let occupants = self.occupants_of_batch(progress);
+        let occupants = self.occupants_of_steps(&progress.steps);
         for (mut step, occupant) in std::mem::take(&mut progress.steps).into_iter().zip(occupants) {
             let is_obsolete = if self.service.spec.restarts() {
                 self.is_obsolete(&step, occupant)
@@ -131,22 +134,18 @@ impl<'a> Judge<'a> {
         obstacles
     }
 
-    fn failed_order(self, step: &Step) -> Option<&'a FailedRestart> {
-        let ReplicaRef { task, run, .. } = &step.replica;
-        self.observed.failed_restarts.iter().find(|order| order.task == *task && order.run == *run)
+    pub(super) fn crash_with_older_files(self, step: &Step) -> Option<&'a super::Exit> {
+        let exit = self.observed.last_exit(&step.replica)?;
+        let is_crash = exit.id.run != step.replica.run && exit.status != ExitStatus::Stopped;
+        (is_crash && exit.receipt.began_before(&self.rollout.change)).then_some(exit)
     }
 
-    /// Why a restart has failed. A node that has just lost its manager starts a task with the values
-    /// that it has cached. That run says nothing about the change, so the next one decides.
+    /// Why a restart has failed. A run with older files says nothing about the change.
     fn restart_error(self, step: &Step) -> Option<&'a String> {
-        let change = &self.rollout.change;
-        let has_missed_change = self.last_exit(&step.replica).is_some_and(|exit| {
-            exit.id.run != step.replica.run
-                && exit.started_at > change.at
-                && exit.receipt.revision < change.revision
-                && !exit.can_start
-        });
-        if has_missed_change { None } else { self.failed_order(step)?.reason.as_ref() }
+        if self.crash_with_older_files(step).is_some() {
+            return None;
+        }
+        self.observed.failed_restart(&step.replica)?.reason.as_ref()
     }
 
     /// Whether a restart can leave the batch. A restart that a node may be executing cannot be
@@ -166,12 +165,9 @@ impl<'a> Judge<'a> {
                     && self.needs_update(replica)
                     && self.unproven(replica).is_none()
             }
-            Occupant::Nobody if self.is_unwanted(&step.replica) => !self.awaits_roll(step),
             Occupant::Nobody => {
-                step.replica.has_stable_name()
-                    && (self.failed_order(step).is_some_and(|order| order.reason.is_none())
-                        || self.is_shut_down(step)
-                        || !self.state.nodes().contains_key(&step.replica.node))
+                !self.supervisor(&step.replica).needs_successor(&step.replica)
+                    || self.is_shut_down(step)
             }
         }
     }
@@ -180,7 +176,7 @@ impl<'a> Judge<'a> {
     fn is_shut_down(self, step: &Step) -> bool {
         self.pending().next().is_none()
             && self.observed.unresponsive.is_empty()
-            && self.last_exit(&step.replica).is_some_and(|exit| {
+            && self.observed.last_exit(&step.replica).is_some_and(|exit| {
                 exit.status == ExitStatus::Stopped
                     && exit.id.run != step.replica.run
                     && exit.started_at > self.rollout.change.at
@@ -195,19 +191,14 @@ impl<'a> Judge<'a> {
             && self.observed.unresponsive.is_empty()
             && self.observed.has_answered(step.replica.node)
         {
-            // A crashed pod holds no version, but its kubelet may wait five minutes to try the new one.
-            let is_due = |replica: &&Replica| {
-                self.needs_update(replica)
-                    || (replica.id.platform == Platform::Pod && replica.health == Health::Unhealthy)
-            };
-            if let Some(replica) = occupant.replica().filter(is_due) {
+            if let Some(replica) = occupant.replica().filter(|replica| self.needs_update(replica)) {
                 *step = self.order_for(replica);
                 return Some(finding(&replica.id, FindingKind::Stopping, None));
             }
             // In a crash loop, the node forgets the exit of the run that it had notified.
             if let Occupant::Nobody = occupant
                 && !self.service.spec.restarts()
-                && let Some(exit) = self.last_exit(&step.replica)
+                && let Some(exit) = self.observed.last_exit(&step.replica)
             {
                 step.replica = exit.id.clone();
             }
@@ -215,22 +206,6 @@ impl<'a> Judge<'a> {
             step.refusal = None;
         }
 
-        // The managers may have lost the right to evict.
-        if let Occupant::Original(replica) = occupant
-            && (step.replica.platform, replica.id.platform) == (Platform::Pod, Platform::Supervised)
-            && self.observed.is_without_pod_rights
-        {
-            *step = self.order_for(replica);
-        }
-        // A budget also protects the pods that serve nobody, and would keep the repair from them.
-        if let Occupant::Original(replica) = occupant
-            && step.replica.platform == Platform::Pod
-            && step.refusal.is_some()
-            && matches!(replica.health, Health::Unhealthy | Health::Starting)
-        {
-            *step = self.order_for(replica);
-            step.replica.platform = Platform::Supervised;
-        }
         self.observe_restart(step, occupant)
     }
 
@@ -309,8 +284,11 @@ impl<'a> Judge<'a> {
         }
 
         let is_restarting = self.service.spec.restarts() && self.pending().next().is_some();
-        if is_restarting {
-            obstacles.extend(self.await_scheduling(progress));
+        if is_restarting
+            && self.observed.now.since(progress.active_at) < SCHEDULING_TIMEOUT
+            && let Some((pod, text)) = self.observed.shortage()
+        {
+            obstacles.push(finding(&pod.id, FindingKind::Monitored, Some(text)));
         }
         for replica in &self.observed.replicas {
             let Some(unproven) = self.unproven(replica) else { continue };
@@ -342,7 +320,7 @@ impl<'a> Judge<'a> {
     fn stays_down(self, replica: &ReplicaRef, progress: &RolloutProgress) -> bool {
         self.service.spec.on_rotate().is_none()
             && progress.steps.is_empty()
-            && self.last_exit(replica).is_some_and(|exit| exit.can_start)
+            && self.observed.last_exit(replica).is_some_and(|exit| exit.can_start)
     }
 
     /// Why the latest change has failed.
@@ -384,7 +362,7 @@ impl<'a> Judge<'a> {
         // A container with several volumes is several tasks, and restarts once.
         let key = |replica: &'a Replica| (replica.id.node, &replica.id.name);
         let mut covered: BTreeSet<_> = self
-            .occupants_of_batch(progress)
+            .occupants_of_steps(&progress.steps)
             .into_iter()
             .filter_map(Occupant::replica)
             .map(key)

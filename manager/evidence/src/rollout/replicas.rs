@@ -4,7 +4,7 @@
 
 use keyhole_state::{ReplicaRef, Rollout, Service, State};
 
-use super::successors::Occupant;
+use super::supervisor::Occupant;
 use super::{Exit, ExitStatus, Health, Judge, Observation, Phase, Replica, assess};
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -68,7 +68,7 @@ pub fn replica_statuses(
             }
         }
     }
-    for (step, occupant) in progress.steps.iter().zip(judge.occupants_of_batch(progress)) {
+    for (step, occupant) in progress.steps.iter().zip(judge.occupants_of_steps(&progress.steps)) {
         let is_paused = progress.pause.is_some();
         let (id, state) = match occupant {
             Occupant::Successor(replica)
@@ -115,7 +115,7 @@ impl Judge<'_> {
         has_crashed
             && exit.can_start
             && exit.id.has_stable_name()
-            && self.last_exit(&exit.id).is_some_and(|last| last.at == exit.at)
+            && self.observed.last_exit(&exit.id).is_some_and(|last| last.at == exit.at)
             && !self.observed.replicas.iter().any(|replica| replica.id.is_same_slot(&exit.id))
     }
 

@@ -56,7 +56,7 @@ impl Report<'_> {
                 remarks.push(explain_downtime(id, reason));
             }
         }
-        remarks.extend(self.judge.shortage().map(|(_, text)| text));
+        remarks.extend(self.judge.observed.shortage().map(|(_, text)| text));
         remarks
     }
 

@@ -1,0 +1,80 @@
+//! Units and containers, which come back under the same name, and which Keyhole can start.
+
+use keyhole_state::{Platform, ReplicaRef, Step};
+
+use super::{Occupant, Supervisor};
+use crate::rollout::blame::Fault;
+use crate::rollout::{ExitStatus, Judge, Replica};
+
+pub(super) struct Named<'a>(pub(super) Judge<'a>);
+
+impl Supervisor for Named<'_> {
+    fn can_succeed(&self, _: &ReplicaRef, _: &Replica) -> bool {
+        false
+    }
+
+    fn needs_successor(&self, slot: &ReplicaRef) -> bool {
+        let Self(judge) = self;
+        let has_nothing_to_start =
+            judge.observed.failed_restart(slot).is_some_and(|failed| failed.reason.is_none());
+        judge.state.nodes().contains_key(&slot.node)
+            && !has_nothing_to_start
+            && !self.is_recreated(slot)
+    }
+
+    fn is_removed(&self, slot: &ReplicaRef) -> bool {
+        self.0.observed.last_exit(slot).is_some_and(|exit| exit.is_removed)
+    }
+
+    /// A node carries out an order only once. If a later run has died of older files, as from the offline
+    /// cache, the next start needs an order for that run.
+    fn reorder(&self, step: &Step, _: Occupant<'_>) -> Option<Step> {
+        let Self(judge) = self;
+        let exit = judge.crash_with_older_files(step)?;
+        exit.can_start.then(|| Step {
+            first_read_millis: step.first_read_millis,
+            ..judge.order_for_run(&exit.id)
+        })
+    }
+}
+
+impl Named<'_> {
+    /// Whether a container has been removed, and a newer one is healthy on its node. Compose gives that
+    /// one a new number.
+    fn is_recreated(&self, slot: &ReplicaRef) -> bool {
+        let Self(judge) = self;
+        let Some(exit) = judge.observed.last_exit(slot) else { return false };
+        let may_return = match exit.status {
+            ExitStatus::Stopped => !exit.is_removed,
+            _ => exit.can_start || exit.is_restarted,
+        };
+        if slot.platform != Platform::Container || may_return {
+            return false;
+        }
+        judge
+            .observed
+            .replicas
+            .iter()
+            .filter(|other| (other.id.node, other.id.platform) == (slot.node, slot.platform))
+            .any(|other| other.started_at > exit.at && judge.unproven(other).is_none())
+    }
+}
+
+impl Judge<'_> {
+    /// Whether a container has come with the restart of a unit, and has crashed before its node could ask
+    /// who runs it. Only that unit has to come back.
+    pub(in crate::rollout) fn is_inside_unit(self, fault: &Fault<'_>) -> bool {
+        let container = &fault.finding.replica;
+        if container.platform != Platform::Container || fault.is_in_place {
+            return false;
+        }
+        let mut earlier_stops = self
+            .observed
+            .exits
+            .iter()
+            .filter(|exit| exit.status == ExitStatus::Stopped)
+            .filter(|exit| exit.id.node == container.node && exit.at <= fault.started_at);
+        earlier_stops.clone().any(|stop| stop.id.platform == Platform::Unit)
+            && earlier_stops.all(|stop| !stop.id.is_same_slot(container))
+    }
+}

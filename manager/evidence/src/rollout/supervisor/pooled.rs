@@ -1,0 +1,107 @@
+//! Pods, Swarm tasks and plain processes, of which any new one can replace any old one.
+//!
+//! Others scale and replace pods too, so the rules ask a pod's *owner*, such as its Deployment. An owner
+//! with a single pod *rolls*: it starts the new pod first. Any other pod is evicted.
+//!
+//! Invariant: a pod that is gone needs a successor, unless its owner has all the pods that it wants.
+
+use keyhole_state::{OwnerRef, Platform, ReplicaRef, Step};
+
+use super::{Occupant, Supervisor};
+use crate::rollout::{Health, Judge, Observation, Replica};
+
+pub(super) struct Pooled<'a>(pub(super) Judge<'a>);
+
+impl Supervisor for Pooled<'_> {
+    fn can_succeed(&self, slot: &ReplicaRef, candidate: &Replica) -> bool {
+        match (&candidate.id.owner, &slot.owner) {
+            (Some(one), Some(other)) => one == other,
+            _ => candidate.id.platform == slot.platform,
+        }
+    }
+
+    fn needs_successor(&self, slot: &ReplicaRef) -> bool {
+        let Judge { state, rollout, observed, .. } = self.0;
+        let Some((id, owner)) = observed.owner(slot) else {
+            return state.nodes().contains_key(&slot.node);
+        };
+        if !observed.unresponsive.is_empty() {
+            return true;
+        }
+        let pods: Vec<&Replica> = observed.pods_of(id).collect();
+        if owner.is_ready_without_service && pods.len() + owner.unobserved == 0 {
+            return false;
+        }
+        // During a roll, the old pod makes up the number.
+        let awaits_roll = owner.rolled_for >= rollout.change.revision.index
+            && pods.iter().any(|pod| pod.receipt.began_before(&rollout.change));
+        // A pod on an offline node may be the successor that is still starting, so it does not count.
+        let started = pods.iter().filter(|pod| pod.health != Health::Starting).count();
+        awaits_roll || started < owner.wanted
+    }
+
+    fn is_removed(&self, slot: &ReplicaRef) -> bool {
+        let Judge { service, observed, .. } = self.0;
+        // The exits of a deleted pod are left out.
+        !service.spec.pods.is_empty() && observed.last_exit(slot).is_none()
+    }
+
+    fn reorder(&self, step: &Step, occupant: Occupant<'_>) -> Option<Step> {
+        let Self(judge) = self;
+        if judge.is_for_earlier_change(step) {
+            // A crashed pod holds no version, but its kubelet may wait five minutes to try the new one.
+            let crashed = occupant
+                .replica()
+                .filter(|pod| pod.id.platform == Platform::Pod && pod.health == Health::Unhealthy);
+            return self.stuck_new_pod(step).or(crashed).map(|pod| judge.order_for(pod));
+        }
+        let Occupant::Original(pod) = occupant else { return None };
+        if step.replica.platform != Platform::Pod || self.can_evict(step, pod) {
+            return None;
+        }
+        let mut in_place = judge.order_for(pod);
+        in_place.replica.platform = Platform::Supervised;
+        Some(in_place)
+    }
+}
+
+impl<'a> Pooled<'a> {
+    /// The pod that the roll for an earlier change has started, if it has not become ready.
+    fn stuck_new_pod(&self, step: &Step) -> Option<&'a Replica> {
+        let Self(judge) = self;
+        if judge.rollout.change.is_canary || !judge.observed.is_rolling(step) {
+            return None;
+        }
+        let (id, _) = judge.observed.owner(&step.replica)?;
+        judge
+            .observed
+            .pods_of(id)
+            .filter(|pod| pod.id.task != step.replica.task)
+            .find(|pod| pod.health != Health::Healthy || judge.has_failed(&pod.id))
+    }
+
+    /// Whether it is worth waiting for the eviction of a pod.
+    fn can_evict(&self, step: &Step, pod: &Replica) -> bool {
+        if self.0.observed.is_without_pod_rights && pod.id.platform == Platform::Supervised {
+            return false;
+        }
+        // A budget also protects the pods that serve nobody, and would keep the repair from them.
+        step.refusal.is_none() || matches!(pod.health, Health::Healthy | Health::Unknown)
+    }
+}
+
+impl Observation {
+    fn pods_of<'a>(&'a self, owner: &OwnerRef) -> impl Iterator<Item = &'a Replica> {
+        self.replicas.iter().filter(move |pod| pod.id.owner.as_deref() == Some(owner))
+    }
+
+    /// A pod whose owner has fewer pods than it wants, and a text that says so.
+    pub(in crate::rollout) fn shortage(&self) -> Option<(&Replica, String)> {
+        self.owners.iter().find_map(|(id, owner)| {
+            let pod = self.pods_of(id).next()?;
+            let count = self.pods_of(id).count() + owner.unobserved;
+            (count < owner.wanted)
+                .then(|| (pod, format!("{id} has only {count} of its {} pods", owner.wanted)))
+        })
+    }
+}
