@@ -98,3 +98,6 @@ pub const OPERATOR_COPIES: u32 = 4;
 pub const LOGINS: u32 = 4;
 /// A grant can have a window.
 pub const WINDOWS: u32 = 4;
+
+/// A step of a rollout stores its state.
+pub const STEP_STATES: u32 = 5;

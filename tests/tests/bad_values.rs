@@ -240,3 +240,18 @@ fn a_server_is_never_notified_of_half_a_pair() {
             .ok_or(status)
     });
 }
+
+#[test]
+#[ignore = "needs root"]
+fn a_rollback_notifies_a_program_that_has_read_the_bad_value_by_itself() {
+    let machine = machine("signal:HUP");
+    let script = "trap 'read x <pw; echo notified $x; [ $x != bad ] || exit 3' HUP
+        trap 'read x <pw; echo reread $x' USR1; read x <pw; echo ready; while :; do sleep 0.05; done";
+    // The youngest is notified first.
+    let [mut other, first] = [(); 2].map(|()| job(&machine, script));
+    assert_reports_exit(&rotate(&machine, "bad"), first.pid());
+    other.signal(rustix::process::Signal::USR1);
+    other.wait_for_word("bad");
+    machine.cluster.ok(["secret", "rollback", "pw"]);
+    other.wait_for_word("good");
+}

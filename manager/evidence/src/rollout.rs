@@ -3,18 +3,33 @@
 //! The leader records what [`assess`] returns. `--wait=read`, canaries and `keyhole status` only
 //! display it.
 //!
-//! Invariant: a healthy replica is restarted only while every replica that this rollout has stopped
-//! or lost has a healthy successor. `rotate --now` is the one exception.
+//! Read "Steps" in `docs/spec/rollouts.md` first, which defines the words. One assessment then goes
+//! through these modules:
+//!
+//! | Module | Question |
+//! |---|---|
+//! | `blame`, `workers` | Which exits and failing checks count against which change? |
+//! | `failure` | What has a change broken, and has that recovered? |
+//! | `supervisor` | What runs in a replica's place now? |
+//! | `health` | Is a running replica proven? |
+//! | `step`, `batch` | Which state does each step move to? |
+//! | `obstacles` | What else holds the rollout up, and is it late? |
+//! | `queue` | Which replicas come next? |
+//!
+//! Invariant: only a failure of the value or of an order pauses a rollout. Any other wait ends by itself.
 
+mod batch;
 mod blame;
 mod canary;
 mod failure;
 mod first_run;
-mod notifications;
+mod health;
 mod observation;
+mod obstacles;
 mod outage;
-mod pacing;
+mod queue;
 mod replicas;
+mod step;
 mod supervisor;
 mod text;
 mod workers;
@@ -27,22 +42,24 @@ use keyhole_state::{
     TaskAdmission,
 };
 
+use blame::Fault;
 pub use canary::{CanaryJudge, CanaryVerdict};
 pub use observation::{
     Exit, ExitStatus, FailedRestart, Health, Observation, Owner, Receipt, Replacement, Replica,
     WorkerFailures,
 };
 pub use replicas::{ReplicaState, ReplicaStatus, replica_statuses};
+pub use step::{Event, Transition, transition};
 pub use text::Report;
 
 /// A fault within this time of getting a change counts against the change.
 pub const WATCH_PERIOD: Duration = Duration::from_secs(600);
 /// A failure is over when the service has been healthy for this long.
 const RECOVERY_PERIOD: Duration = Duration::from_secs(60);
-/// A rollout pauses if one step takes longer.
+/// After this long, a step is late, and a replica that is unhealthy with the change has failed.
 const PROGRESS_TIMEOUT: Duration = Duration::from_secs(300);
-/// Health is often unknown for a moment, as while a unit reloads. After this long, that is reported.
-const UNKNOWN_HEALTH_GRACE: Duration = Duration::from_secs(10);
+/// Evidence is often missing for a moment, as while a unit reloads. After this long, that counts.
+const GRACE_PERIOD: Duration = Duration::from_secs(10);
 
 /// The status of the latest change.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -53,6 +70,8 @@ pub enum Phase {
     Failed(Finding),
     /// A replica has not yet been healthy for the monitor period.
     Waiting(Finding),
+    /// It has been waiting for long, but nothing has failed.
+    Late(Finding),
     /// This node has to answer first.
     Unanswered(NodeId),
     /// All updated replicas have been healthy for the monitor period.
@@ -73,7 +92,7 @@ pub struct Assessment {
     pub outdated: usize,
 }
 
-/// The inputs of one assessment.
+/// The inputs of one assessment. Each module adds the methods for its question.
 #[derive(Clone, Copy)]
 struct Judge<'a> {
     state: &'a State,
@@ -96,9 +115,12 @@ pub fn assess(
     let judge = Judge::new(state, service, rollout, observed);
     let mut progress = rollout.progress.clone();
     progress.skipped = judge.skipped();
+    // A node is back, so the time for its replicas begins now.
     if progress.skipped < rollout.progress.skipped {
         progress.active_at = observed.now;
     }
+    // Releases before 0.6 also paused a rollout that was only late.
+    progress.pause.take_if(|cause| !cause.is_failure());
     judge.track_first_run(&mut progress);
     let faults = judge.faults();
     judge.track_failure(&faults, &mut progress);
@@ -135,44 +157,83 @@ impl<'a> Judge<'a> {
             monitor: Duration::ZERO,
             is_notifying: false,
         };
-        let mut running = state.tasks_of_service(service.id).running();
-        judge.is_notifying = !spec.restarts()
-            && spec.on_rotate().is_some()
-            && (judge.pending().next().is_some()
-                || running.any(|task| !observed.has_answered(task.node)));
+        if spec.on_rotate().is_some() && !spec.restarts() {
+            let mut running = state.tasks_of_service(service.id).running();
+            judge.is_notifying = judge.pending().next().is_some()
+                || running.any(|task| !observed.has_answered(task.node));
+        }
         judge.monitor = spec.update.monitor(spec.restarts() || judge.is_notifying);
         judge
     }
 
+    /// Moves the steps on, and then either pauses the rollout or orders further steps.
+    fn advance(self, faults: &[Fault<'_>], progress: &mut RolloutProgress) -> Phase {
+        if progress.pause.is_none() {
+            self.revive_crashed(progress);
+        }
+        let fatal: Vec<_> = faults.iter().filter(|fault| self.is_fatal(fault)).collect();
+        let batch = self.advance_batch(&fatal, progress);
+        let events = [batch.obstacles, self.other_obstacles(progress)].concat();
+
+        let broken = events.iter().find(|event| matches!(event, Event::Broken(_)));
+        let cause = fatal.first().map(|fault| &fault.finding).or(broken.and_then(Event::finding));
+        self.update_pause(cause, progress);
+        if let Some(pause) = &progress.pause {
+            return Phase::Failed(pause.clone());
+        }
+        self.order_again(batch.requeued, progress);
+        self.order_next(events.is_empty(), progress);
+        match cause {
+            Some(cause) => Phase::Failed(cause.clone()),
+            None => self.phase_without_failure(&events, progress),
+        }
+    }
+
+    /// A pause lasts until the next change, or until no replica is left that it would protect.
+    fn update_pause(self, cause: Option<&Finding>, progress: &mut RolloutProgress) {
+        let has_work = !progress.steps.is_empty() || self.pending().next().is_some();
+        let are_all_reported = progress.skipped == 0 && self.observed.unresponsive.is_empty();
+        if has_work {
+            if progress.pause.is_none() && !self.rollout.change.is_urgent {
+                progress.pause = cause.cloned();
+            }
+        } else if are_all_reported || self.service.spec.on_rotate().is_none() {
+            progress.pause = None;
+        }
+    }
+
+    fn phase_without_failure(self, obstacles: &[Event], progress: &RolloutProgress) -> Phase {
+        let worst = obstacles.iter().filter_map(Event::finding).min_by_key(|finding| finding.kind);
+        if let Some(obstacle) = worst.filter(|obstacle| self.is_late(obstacle, progress)) {
+            Phase::Late(obstacle.clone())
+        } else if let Some(node) = self.observed.unresponsive.first() {
+            Phase::Unanswered(*node)
+        } else if let Some(obstacle) = worst {
+            Phase::Waiting(obstacle.clone())
+        } else if let Some(new_step) = progress.steps.first() {
+            Phase::Waiting(finding(&new_step.replica, FindingKind::Stopping, None))
+        } else if let Some(refusal) = self.refused_notification() {
+            Phase::Failed(refusal)
+        } else {
+            Phase::Healthy
+        }
+    }
+
     /// Whether nothing is left to do or to watch, except perhaps the service's first run.
     fn is_settled(self, phase: &Phase, progress: &RolloutProgress) -> bool {
-        !matches!(phase, Phase::Held(_))
-            && !progress.needs_attention()
-            && progress.steps.is_empty()
-            && progress.skipped == 0
-            && !self.observed.replicas.iter().any(|replica| self.is_canary(replica.id.task))
-            && self.observed.unresponsive.is_empty()
-            && self.outdated().next().is_none()
-            && self.outdated_one_shots().next().is_none()
-            && self.observed.now.since(progress.active_at)
-                > WATCH_PERIOD.saturating_add(self.monitor)
-    }
-
-    /// The replicas that have been healthy with the change for the monitor period.
-    fn proven(self) -> impl Iterator<Item = &'a Replica> {
-        let replicas = self.observed.replicas.iter();
-        replicas.filter(move |replica| {
-            (self.has_change(replica) || self.is_unread_successor(replica))
-                && self.unproven(replica).is_none()
-        })
-    }
-
-    fn is_unread_successor(self, replica: &Replica) -> bool {
-        self.service.spec.restarts()
-            && self.is_restartable(&replica.id)
-            && !replica.receipt.began_before(&self.rollout.change)
-            && !replica.has_read
-            && !replica.is_outdated
+        let observed = self.observed;
+        let reasons_to_stay = [
+            matches!(phase, Phase::Held(_)),
+            progress.needs_attention(),
+            !progress.steps.is_empty(),
+            progress.skipped > 0,
+            !observed.unresponsive.is_empty(),
+            observed.replicas.iter().any(|replica| self.is_canary(replica.id.task)),
+            self.outdated().next().is_some(),
+            self.outdated_one_shots().next().is_some(),
+            observed.now.since(progress.active_at) <= WATCH_PERIOD.saturating_add(self.monitor),
+        ];
+        !reasons_to_stay.contains(&true)
     }
 
     /// Counts offline nodes, tasks on old nodes, and tasks without files, as on a drained node. Such
@@ -186,73 +247,6 @@ impl<'a> Judge<'a> {
         (self.observed.offline.len() + waiting.count()).try_into().unwrap_or(u32::MAX)
     }
 
-    fn has_change(self, replica: &Replica) -> bool {
-        replica.receipt.revision >= self.rollout.change.revision && !self.needs_update(replica)
-    }
-
-    /// Whether a replica needs its service's `--on-rotate`.
-    fn needs_update(self, replica: &Replica) -> bool {
-        if self.service.spec.restarts() {
-            return replica.is_outdated;
-        }
-        // A program that cannot be notified is no problem unless it has an old version.
-        replica.awaits_notification && (replica.refusal.is_none() || replica.is_outdated)
-    }
-
-    fn outdated(self) -> impl Iterator<Item = &'a Replica> {
-        self.observed.replicas.iter().filter(move |replica| self.needs_update(replica))
-    }
-
-    /// The replicas that this rollout still has to restart or notify.
-    fn pending(self) -> impl Iterator<Item = &'a Replica> {
-        self.outdated().filter(move |replica| self.can_update(replica))
-    }
-
-    fn can_update(self, replica: &Replica) -> bool {
-        if self.service.spec.restarts() {
-            self.is_restartable(&replica.id)
-        } else {
-            replica.refusal.is_none()
-        }
-    }
-
-    /// The outdated replicas that Keyhole cannot update, at least for now.
-    fn left_out(self) -> impl Iterator<Item = &'a Replica> {
-        self.outdated().filter(move |replica| {
-            !self.can_update(replica) || (self.service.spec.restarts() && replica.stays_unknown())
-        })
-    }
-
-    /// Returns a replica's health, counting a crash loop and a start that takes too long as unhealthy.
-    fn health(self, replica: &Replica) -> Health {
-        let is_late = replica.observed_at.since(replica.health_since) > PROGRESS_TIMEOUT;
-        if (replica.health == Health::Starting && is_late) || self.crash_loop(replica).is_some() {
-            Health::Unhealthy
-        } else {
-            replica.health
-        }
-    }
-
-    /// Why the replica does not count as healthy yet. `None` once it has been healthy with its
-    /// newest version for the monitor period.
-    fn unproven(self, replica: &Replica) -> Option<Finding> {
-        if replica.health != Health::Healthy {
-            return Some(finding(&replica.id, FindingKind::Unhealthy, replica.detail.clone()));
-        }
-        if let Some(failures) = self.crash_loop(replica) {
-            return Some(failures.finding(&replica.id));
-        }
-        // A server may take half a minute to exit after its workers, as gunicorn does. The node drops
-        // these failures as soon as a later worker has done well.
-        let mut failures = self.new_worker_failures(replica);
-        if failures.any(|failures| replica.observed_at.since(failures.last_at) < RECOVERY_PERIOD) {
-            let detail = "one of its processes has failed".to_owned();
-            return Some(finding(&replica.id, FindingKind::Monitored, Some(detail)));
-        }
-        let watched = replica.observed_at.since(replica.health_since.max(replica.receipt.at));
-        (watched < self.monitor).then(|| finding(&replica.id, FindingKind::Monitored, None))
-    }
-
     fn is_canary(self, task: TaskId) -> bool {
         let mut canaries = self.state.canary_versions().flat_map(|(_, version)| &version.canaries);
         canaries.any(|canary| canary.task == task)
@@ -260,13 +254,6 @@ impl<'a> Judge<'a> {
 
     fn replicas_of(self, task: TaskId) -> impl Iterator<Item = &'a Replica> {
         self.observed.replicas.iter().filter(move |replica| replica.id.task == task)
-    }
-}
-
-impl Replica {
-    fn stays_unknown(&self) -> bool {
-        self.health == Health::Unknown
-            && self.observed_at.since(self.health_since) > UNKNOWN_HEALTH_GRACE
     }
 }
 

@@ -89,7 +89,9 @@ fn required_level(command: &Command) -> Option<(u32, String)> {
         Command::WakeRollouts { .. } => (4, "the record of a late first read"),
         Command::UpdateRollouts { updates } => {
             let mut steps = updates.iter().filter_map(|update| update.progress.as_ref());
-            if steps.any(RolloutProgress::needs_level_4) {
+            if steps.clone().any(RolloutProgress::needs_level_5) {
+                (5, "the state of a step")
+            } else if steps.any(RolloutProgress::needs_level_4) {
                 (4, "this step of a rollout")
             } else {
                 (3, "a rollout")

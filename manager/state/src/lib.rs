@@ -83,7 +83,7 @@ pub use retained::{RetainedGrants, RunningTasks};
 pub use revocation::{Revocation, RevokedSecret};
 pub use rollout::{
     ChangedSecret, Finding, FindingKind, OwnerRef, Platform, ReplicaRef, Rollout, RolloutChange,
-    RolloutProgress, RolloutUpdate, ServiceFailure, Step,
+    RolloutProgress, RolloutUpdate, ServiceFailure, Step, StepState,
 };
 pub use rotation::{Credential, CredentialStatus, Rotation, RotationRequest, SourceStep};
 pub use row::{Row, RowKey};

@@ -129,6 +129,8 @@ pub struct OwnerRef {
 pub struct Step {
     /// The run that is replaced or notified.
     pub replica: ReplicaRef,
+    /// `None` below level 5.
+    pub state: Option<StepState>,
     /// Only a task that was claimed after this log index can be a successor under another name.
     pub since: u64,
     /// The log index of the change for which it is ordered.
@@ -137,6 +139,19 @@ pub struct Step {
     pub refusal: Option<String>,
     /// How long the run took from its start to its first read, from level 4 on.
     pub first_read_millis: Option<u64>,
+}
+
+/// How far a [`Step`] has come. `keyhole_evidence::rollout::transition` has all transitions.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum StepState {
+    /// The replica has not run with the change yet.
+    Ordered,
+    /// It has run with the change, but is not proven.
+    Started,
+    /// It has been healthy with the change for the monitor period.
+    Proven,
+    /// The value or the order has failed.
+    Failed,
 }
 
 /// Why a replica does not count as healthy with a change.
@@ -249,6 +264,22 @@ impl Rollout {
     }
 }
 
+impl Service {
+    /// When it was last updated, if that was a bare `service update --force`.
+    pub fn forced_at(&self) -> Option<Timestamp> {
+        (self.previous.as_ref() == Some(&self.spec)).then_some(self.updated_at)
+    }
+}
+
+impl Finding {
+    /// Whether it can be the cause of a pause. The other kinds only describe a wait.
+    pub fn is_failure(&self) -> bool {
+        use FindingKind::{Missing, Monitored, Refused, Stopping, Unread};
+
+        !matches!(self.kind, Refused | Missing | Unread | Stopping | Monitored)
+    }
+}
+
 impl std::fmt::Display for OwnerRef {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
         write!(f, "{} {}/{}", self.kind, self.namespace, self.name)
@@ -278,6 +309,11 @@ impl ReplicaRef {
 }
 
 impl RolloutProgress {
+    /// Whether it has something that a manager of level 4 would drop.
+    pub(crate) fn needs_level_5(&self) -> bool {
+        self.steps.iter().any(|step| step.state.is_some())
+    }
+
     /// Whether it has something that a manager of level 3 would drop.
     pub(crate) fn needs_level_4(&self) -> bool {
         let mut findings =

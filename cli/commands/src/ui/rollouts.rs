@@ -66,6 +66,7 @@ fn phase_badge(rollout: &v1::RolloutInfo) -> Option<Badge> {
         Phase::Idle => return None,
         Phase::Failed if rollout.is_paused => badge(Tone::Warning, "paused"),
         Phase::Failed => badge(Tone::Critical, "failed"),
+        Phase::Unknown if rollout.is_late => badge(Tone::Warning, "late"),
         Phase::Unknown => badge(Tone::Uncertain, "unknown"),
         Phase::Held => badge(Tone::Warning, "held back"),
         Phase::Waiting if health.tone <= Tone::Warning => health,

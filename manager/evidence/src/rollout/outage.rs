@@ -1,10 +1,21 @@
 //! Recognises a service that was down before a change, as when its password had changed at the source first.
+//! Keyhole then advises no rollback.
 
 use keyhole_state::{ChangedSecret, Platform, RolloutProgress};
 
 use super::{Health, Judge, Replica};
 
-impl Judge<'_> {
+impl<'a> Judge<'a> {
+    /// One of the replicas, if there are some and none of them serves.
+    pub(super) fn outage(self) -> Option<&'a Replica> {
+        let is_out = |replica| matches!(self.health(replica), Health::Unhealthy | Health::Starting);
+        if self.servers().all(is_out) { self.servers().next() } else { None }
+    }
+
+    fn servers(self) -> impl Iterator<Item = &'a Replica> {
+        self.observed.replicas.iter().filter(|replica| replica.id.platform != Platform::Job)
+    }
+
     /// Remembers the outage, because its evidence goes with the restarted replicas.
     pub(super) fn track_outage(self, progress: &mut RolloutProgress) {
         if !self.observed.unresponsive.is_empty() {
@@ -20,35 +31,36 @@ impl Judge<'_> {
     /// Whether no replica was healthy with the previous version of a secret.
     pub(super) fn was_down_before(self, secret: &ChangedSecret) -> bool {
         let rollout = self.rollout;
+        if rollout.progress.down_before.contains(secret) {
+            return true;
+        }
         // After a failed change, the next one inherits its previous version, which is not to blame.
         let is_inherited = rollout.earlier.last().is_some_and(|last| last.secrets.contains(secret));
-        rollout.progress.down_before.contains(secret)
-            || (rollout.change.secrets.contains(secret)
-                && !is_inherited
-                && self.outage_predates_change())
+        rollout.change.secrets.contains(secret) && !is_inherited && self.outage_predates_change()
     }
 
     fn outage_predates_change(self) -> bool {
         let change = &self.rollout.change;
-        // A replica that has been starting since a failed repair continues that outage.
-        let was_repairing = !self.rollout.progress.down_before.is_empty();
-        // Only Kubernetes knows when a check began to fail. Elsewhere, the check may have read the change.
-        let was_unhealthy = |replica: &Replica| {
-            (replica.health == Health::Unhealthy
-                || (was_repairing && replica.health == Health::Starting))
-                && replica.health_since <= change.at
-                && (replica.id.platform == Platform::Pod || !replica.receipt.includes(change))
-        };
-        let mut earlier = self
-            .observed
-            .replicas
-            .iter()
-            .filter(|replica| {
-                replica.id.platform != Platform::Job && replica.receipt.began_before(change)
-            })
-            .peekable();
+        let older: Vec<_> =
+            self.servers().filter(|replica| replica.receipt.began_before(change)).collect();
         self.observed.unresponsive.is_empty()
-            && earlier.peek().is_some()
-            && earlier.all(was_unhealthy)
+            && !older.is_empty()
+            && older.iter().all(|replica| self.was_unhealthy_before(replica))
+    }
+
+    fn was_unhealthy_before(self, replica: &Replica) -> bool {
+        let change = &self.rollout.change;
+        // Only Kubernetes knows when a check began to fail. Elsewhere, the check may have read the change.
+        let is_onset_known =
+            replica.id.platform == Platform::Pod || !replica.receipt.includes(change);
+        if !is_onset_known || replica.health_since > change.at {
+            return false;
+        }
+        match replica.health {
+            Health::Unhealthy => true,
+            // A replica that has been starting since a failed repair continues that outage.
+            Health::Starting => !self.rollout.progress.down_before.is_empty(),
+            Health::Healthy | Health::Unknown => false,
+        }
     }
 }

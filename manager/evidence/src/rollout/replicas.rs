@@ -2,7 +2,7 @@
 //!
 //! Invariant: a replica that the rollout has stopped or lost stays listed until it has a successor.
 
-use keyhole_state::{ReplicaRef, Rollout, Service, State};
+use keyhole_state::{ReplicaRef, Rollout, Service, State, StepState};
 
 use super::supervisor::Occupant;
 use super::{Exit, ExitStatus, Health, Judge, Observation, Phase, Replica, assess};
@@ -71,6 +71,10 @@ pub fn replica_statuses(
     for (step, occupant) in progress.steps.iter().zip(judge.occupants_of_steps(&progress.steps)) {
         let is_paused = progress.pause.is_some();
         let (id, state) = match occupant {
+            _ if judge.recorded_state(step) == StepState::Failed => (
+                occupant.replica().map_or(&step.replica, |replica| &replica.id),
+                ReplicaState::Failed,
+            ),
             Occupant::Successor(replica)
                 if replica.health == Health::Healthy && !replica.has_read =>
             {

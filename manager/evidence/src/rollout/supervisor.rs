@@ -103,13 +103,16 @@ impl<'a> Judge<'a> {
             task.is_some_and(|task| task.claimed_index > since)
                 && supervisor.can_succeed(slot, other)
         });
-        match position.map(|position| others.remove(position)) {
-            // On a node that does not answer, the original may still run.
-            Some(successor) if self.observed.has_answered(slot.node) => {
-                Occupant::Successor(successor)
-            }
-            _ => Occupant::Nobody,
+        let Some(position) = position else { return Occupant::Nobody };
+        if self.observed.has_answered(slot.node) {
+            return Occupant::Successor(others.remove(position));
         }
+        // The original may still run on its silent node. But the candidate may have proven this slot's
+        // step already, and must not prove another.
+        if self.has_change(others[position]) {
+            others.remove(position);
+        }
+        Occupant::Nobody
     }
 }
 

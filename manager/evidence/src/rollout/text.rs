@@ -71,6 +71,13 @@ impl<'a> Report<'a> {
                 let rest = self.kept_versions();
                 format!("the rollout is paused, because {}{rest}", self.describe_failure(cause))
             }
+            Phase::Late(obstacle) => {
+                format!(
+                    "the rollout is late, because {}{}",
+                    self.describe(obstacle),
+                    self.kept_versions()
+                )
+            }
             Phase::Waiting(obstacle) if self.judge.service.spec.restarts() || *outdated > 0 => {
                 format!("{healthy} updated, {outdated} outdated; {}", self.describe(obstacle))
             }
@@ -108,7 +115,7 @@ impl<'a> Report<'a> {
                 FindingKind::Unhealthy => self.health_of(&step.replica) == Some(Health::Starting),
                 _ => false,
             },
-            Phase::Held(_) | Phase::Failed(_) | Phase::Unanswered(_) => false,
+            Phase::Held(_) | Phase::Failed(_) | Phase::Late(_) | Phase::Unanswered(_) => false,
         };
         is_on_course && !self.is_out()
     }
@@ -122,6 +129,14 @@ impl<'a> Report<'a> {
                 [Symptom::Outdated(service.id, secret.id), Symptom::Unrevoked(secret.id)]
             })
             .collect()
+    }
+
+    /// The outdated replicas that Keyhole cannot update, at least for now.
+    fn left_out(&self) -> impl Iterator<Item = &'a Replica> {
+        let judge = self.judge;
+        judge.outdated().filter(move |replica| {
+            !judge.can_update(replica) || (judge.service.spec.restarts() && replica.stays_unknown())
+        })
     }
 
     fn unchecked(&self) -> Option<&'a Replica> {
@@ -170,7 +185,7 @@ impl<'a> Report<'a> {
 
     /// Why a replica will not be restarted or notified for the latest change, or only with an outage.
     pub fn restart_warning(&self) -> Option<String> {
-        if let Some(replica) = self.judge.left_out().next() {
+        if let Some(replica) = self.left_out().next() {
             return Some(self.explain_not_restarted(replica));
         }
         let mut owners = self.judge.observed.owners.iter();
@@ -242,6 +257,12 @@ impl<'a> Report<'a> {
             };
             let problem = line(ProblemKind::Restart, format!("{summary}; {purpose}"), command);
             problems.push(Problem { effect: Some(effect), ..problem });
+        } else if let Phase::Late(obstacle) = phase
+            && (!progress.steps.is_empty() || self.assessment.outdated > 0)
+        {
+            let (purpose, command) = self.remedy_for_wait(obstacle);
+            let problem = line(ProblemKind::Restart, format!("{summary}; {purpose}"), command);
+            problems.push(Problem { effect: Some(summary), ..problem });
         } else if !progress.steps.is_empty() || (problems.is_empty() && self.is_out()) {
             let command = match self.secrets(&rollout.change).next() {
                 Some((secret, _)) => format!("keyhole secret status --wait=read {}", secret.name),
@@ -267,7 +288,7 @@ impl<'a> Report<'a> {
                 command,
             ));
         } else if let Some(replica) =
-            self.judge.left_out().find(|replica| replica.id.platform != Platform::Job)
+            self.left_out().find(|replica| replica.id.platform != Platform::Job)
         {
             problems.push(line(
                 ProblemKind::Restart,
@@ -302,7 +323,7 @@ impl<'a> Report<'a> {
             let dismiss_command = self.dismiss_command();
             let condition = match finding.kind {
                 FindingKind::FirstRunFailed => "you run it again and it succeeds",
-                _ if matches!(&self.assessment.phase, Phase::Waiting(step) if step.kind == FindingKind::Missing && step.replica.platform == Platform::Process) => {
+                _ if matches!(&self.assessment.phase, Phase::Waiting(step) | Phase::Late(step) if step.kind == FindingKind::Missing && step.replica.platform == Platform::Process) => {
                     "you have started it again, and its tasks have been healthy for a minute"
                 }
                 _ => "its tasks have been healthy for a minute",

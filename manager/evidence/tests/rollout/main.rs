@@ -8,6 +8,7 @@ mod health;
 mod notifications;
 mod pods;
 mod properties;
+mod steps;
 mod world;
 
 use keyhole_domain::Version;

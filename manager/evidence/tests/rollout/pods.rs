@@ -1,7 +1,7 @@
 //! Single steps of rollouts in Kubernetes. `tests/kubernetes/rollout.py` has the real controllers.
 
-use keyhole_evidence::rollout::{Health, Observation, Owner, Report};
-use keyhole_state::{OwnerRef, Platform, Rollout, Scope};
+use keyhole_evidence::rollout::{FailedRestart, Health, Observation, Owner, Report};
+use keyhole_state::{OwnerRef, Platform, ReplicaRef, Rollout, Scope};
 
 use crate::world::{Value, World};
 
@@ -79,7 +79,10 @@ fn no_rollback_is_advised_to_a_version_with_which_all_were_unhealthy() {
         let mut scene = Scene::new();
         scene.set_health(before);
         scene.step(1);
+        let ReplicaRef { task, run, .. } = scene.rollout.progress.steps[0].replica.clone();
         scene.observed.replicas.clear();
+        let reason = Some("it does not start".to_owned());
+        scene.observed.failed_restarts.push(FailedRestart { task, run, reason });
         scene.step(400);
         assert_eq!(scene.report().advice()[0].contains("rollback --to 1"), is_advised);
     }
@@ -119,7 +122,7 @@ fn a_rollback_spares_the_pod_that_has_served_through_a_failed_roll() {
     scene.set_owner(Owner { wanted: 1, rolled_for, ..Owner::default() });
     scene.step(1);
     scene.step(400);
-    assert!(scene.summary().contains("paused") && scene.summary().contains("it runs until"));
+    assert!(scene.summary().contains("is late") && scene.summary().contains("it runs until"));
     scene.rollout.change.revision.index += 1;
     scene.rollout.progress.pause = None;
     scene.observed.replicas[0].is_outdated = false;
@@ -166,4 +169,15 @@ fn no_rollback_is_advised_to_a_failed_repair() {
     scene.step(1);
     scene.observed.replicas.clear();
     assert!(scene.report().advice()[0].contains("it was down before"));
+}
+
+#[test]
+fn a_held_budget_makes_a_step_late_and_keeps_its_order() {
+    let mut scene = Scene::new();
+    scene.step(1);
+    scene.rollout.progress.steps[0].refusal = Some("the budget".to_owned());
+    assert_eq!(scene.step(3600), [Platform::Pod]);
+    assert!(scene.summary().starts_with("the rollout is late"));
+    assert!(!scene.report().advice().concat().contains("rollback"));
+    assert_eq!(scene.rollout.progress.pause, None);
 }

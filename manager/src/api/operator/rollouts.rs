@@ -154,6 +154,7 @@ fn info(scoped: ScopedState<'_>, observed: &ObservedRollout) -> Option<v1::Rollo
         }
         Phase::Healthy => (rollout_info::Phase::Healthy, None),
         Phase::Waiting(_) | Phase::Unanswered(_) => (rollout_info::Phase::Waiting, None),
+        Phase::Late(_) => (rollout_info::Phase::Unknown, None),
         Phase::Failed(_) => (rollout_info::Phase::Failed, None),
         Phase::Held(mismatch) => {
             (rollout_info::Phase::Held, mismatch.changed_half().and_then(|id| scoped.secret(id)))
@@ -161,6 +162,7 @@ fn info(scoped: ScopedState<'_>, observed: &ObservedRollout) -> Option<v1::Rollo
     };
     let info = v1::RolloutInfo {
         phase: phase.into(),
+        is_late: matches!(report.assessment.phase, Phase::Late(_)),
         changed_half: changed_half.map(|secret| secret.id.to_string()),
         ..Default::default()
     };

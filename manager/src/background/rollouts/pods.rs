@@ -61,7 +61,13 @@ impl PodRestarts {
                     _ => api.evict(&pod).await,
                 };
                 match &outcome {
-                    Ok(()) => tracing::info!(%pod, %task, "replacing a pod for a new version"),
+                    Ok(()) => {
+                        tracing::info!(%pod, %task, "replacing a pod for a new version");
+                        // The wait for a budget does not make the successor late.
+                        if step.refusal.is_some() {
+                            progress.active_at = observation.now;
+                        }
+                    }
                     Err(error) => {
                         self.retry_at.insert(task, Instant::now() + retry_delay(error));
                     }

@@ -33,6 +33,7 @@ impl Rollout {
             if !steps.iter().any(|step| step.replica.is_same_slot(lost)) {
                 steps.push(Step {
                     replica: lost.clone(),
+                    state: None,
                     since: failure.since,
                     change: self.change.revision.index,
                     refusal: None,

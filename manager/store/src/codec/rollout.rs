@@ -3,13 +3,14 @@
 use keyhole_proto::v1;
 use keyhole_state::{
     ChangedSecret, Finding, FindingKind, OwnerRef, Platform, ReplicaRef, Rollout, RolloutChange,
-    RolloutProgress, RolloutUpdate, ServiceFailure, Step,
+    RolloutProgress, RolloutUpdate, ServiceFailure, Step, StepState,
 };
 
 use super::Result;
 use super::wire::{WireForm, convert, enumeration, mandatory, record};
 
 enumeration!(Platform as v1::Platform { Unit, Container, Pod, Supervised, Job, Process });
+enumeration!(StepState as v1::StepState { Ordered, Started, Proven, Failed });
 enumeration!(FindingKind as v1::FindingKind {
     UnhandledSignal, Crashed, KeepsExiting, RestartFailed, Refused, Missing, Unhealthy, Unread, Stopping, Monitored,
     FirstRunFailed
@@ -35,7 +36,7 @@ record!(OwnerRef as v1::OwnerRef, "rollout." {
     kind, namespace, name
 });
 record!(Step as v1::RestartRecord, "rollout." {
-    replica, since, change, refusal, first_read_millis
+    replica, state, since, change, refusal, first_read_millis
 });
 record!(Finding as v1::FindingRecord, "rollout." {
     replica, kind, detail

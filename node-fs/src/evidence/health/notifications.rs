@@ -13,17 +13,18 @@ use crate::evidence::reload_history::LastReload;
 use crate::kernel::clock::now;
 
 impl Replica {
-    /// Finds out whether it waits for the leader's order. `is_retry` repeats a failed reload.
+    /// Finds out whether it waits for the leader's order. With `is_repair`, it does so even if it has
+    /// been notified of these files before.
     pub(super) fn add_notification(
         &mut self,
-        is_retry: bool,
+        is_repair: bool,
         platforms: &mut Platforms,
         sources: &HealthSources,
     ) {
         let notifier = &sources.notifier;
         let Some(how) = self.assigned.on_rotate else { return };
         self.report.awaits_notification =
-            is_retry || notifier.history.awaits(&self.assigned, self.run.process);
+            is_repair || notifier.history.awaits(&self.assigned, self.run.process);
         if !self.report.awaits_notification {
             return;
         }

@@ -229,8 +229,14 @@ impl<'a> ReplicaSearch<'a> {
             assigned: assigned.clone(),
             due_notification: None,
         };
-        let is_retry = failed_reload.is_some_and(|last| last.change != Some(request.change));
-        replica.add_notification(is_retry, self.platforms, self.sources);
+        // The history knows neither of a failed reload, nor of a version that a program has read by itself.
+        let last_change = self.sources.notifier.history.last(task.id).and_then(|last| last.change);
+        let needs_repair = failed_reload.is_some() || usage.holds_withdrawn;
+        replica.add_notification(
+            needs_repair && last_change != Some(request.change),
+            self.platforms,
+            self.sources,
+        );
         Some(replica)
     }
 

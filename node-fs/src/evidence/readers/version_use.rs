@@ -18,6 +18,8 @@ use crate::serve::view_updater::UpdaterHandle;
 pub struct VersionUse {
     /// The processes that may hold another version than the files.
     holders: BTreeSet<u32>,
+    /// Whether a process holds a newer version than the files, as after a rollback.
+    pub holds_withdrawn: bool,
     /// Whether the last read was of another version. A helper that has exited may have left a copy.
     has_old_read: bool,
     /// The containers that have read a shown version. Empty if they are unknown, and `None` if
@@ -93,6 +95,10 @@ impl ReaderTracker {
             holders.extend(open_holders.remove(&secret).unwrap_or_default());
             holders.retain(|holder| {
                 pattern.counts(holder.kind) && !has_version(&shown, holder.grant, holder.value)
+            });
+            usage.holds_withdrawn |= holders.iter().any(|holder| {
+                holder.value != HeldValue::Unrecorded
+                    && shown.expected(holder.grant).any(|value| holder.value > value)
             });
             usage.holders.extend(holders.iter().map(|holder| holder.process.pid));
 

@@ -13,13 +13,16 @@ impl Report<'_> {
     /// What to do if the latest change does not work, with one command in each line.
     pub fn advice(&self) -> Vec<String> {
         let change = &self.judge.rollout.change;
-        let finding = match &self.assessment.phase {
-            Phase::Failed(finding) | Phase::Waiting(finding) => finding,
+        let phase = &self.assessment.phase;
+        let (finding, (purpose, command)) = match phase {
+            Phase::Failed(cause) => (cause, self.remedy(change, cause)),
+            Phase::Waiting(obstacle) | Phase::Late(obstacle) => {
+                (obstacle, self.remedy_for_wait(obstacle))
+            }
             // Silence is no evidence against the change.
             Phase::Unanswered(_) => return vec!["to find the cause: keyhole status".to_owned()],
             _ => return Vec::new(),
         };
-        let (purpose, command) = self.remedy(change, finding);
         let mut lines = vec![format!("{purpose}: {command}")];
         if let (Some(_), Some(retry_command)) =
             (&self.assessment.progress.pause, self.retry_command())
@@ -29,7 +32,9 @@ impl Report<'_> {
         if self.judge.service.has_window() {
             lines.push("to see whether its window= was too short: keyhole status".to_owned());
         }
-        if finding.kind == FindingKind::Missing && self.assessment.progress.needs_attention() {
+        let can_abandon =
+            self.assessment.progress.needs_attention() || matches!(phase, Phase::Late(_));
+        if finding.kind == FindingKind::Missing && can_abandon {
             lines.push(format!(
                 "if that task is not meant to run again: {}",
                 self.dismiss_command()
@@ -79,6 +84,23 @@ impl Report<'_> {
             }
             _ => "give the pod a probe: readinessProbe: {httpGet: {path: /, port: PORT}}",
         })
+    }
+
+    /// Like [`Self::remedy`]. Waiting is no evidence against the change, unless the replica has read it.
+    pub(super) fn remedy_for_wait(&self, obstacle: &Finding) -> (&'static str, String) {
+        let judge = self.judge;
+        let change = &judge.rollout.change;
+        let replica = judge.observed.running_in(&obstacle.replica);
+        if replica.is_some_and(|replica| judge.is_unhealthy_with_change(replica))
+            || change.secrets.iter().any(|secret| judge.was_down_before(secret))
+        {
+            self.remedy(change, obstacle)
+        } else {
+            (
+                "the rollout continues by itself once that is over; to list the tasks",
+                self.ps_command(),
+            )
+        }
     }
 
     /// Returns the purpose of a suggested command, and the command.

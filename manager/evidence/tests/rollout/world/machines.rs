@@ -164,7 +164,18 @@ impl World {
                 is_active: false,
                 values: None,
             });
+            self.forget_old_crash(number);
             self.end_task(number);
+        }
+    }
+
+    /// A node keeps only the last rounds of a unit's crash loop. Other runs have names of their own.
+    fn forget_old_crash(&mut self, number: usize) {
+        let is_crash = |exit: &Exit| {
+            exit.id.is_same_slot(&self.apps[number].id) && exit.status != ExitStatus::Stopped
+        };
+        if self.exits.iter().filter(|exit| is_crash(exit)).count() > 16 {
+            self.exits.remove(self.exits.iter().position(is_crash).unwrap());
         }
     }
 
@@ -311,7 +322,7 @@ impl World {
             has_read: !is_outdated && age >= self.reads_after,
             first_read_after: Some(Duration::from_secs(self.first_read_after)),
             is_checked: false,
-            awaits_notification: self.reloads() && app.notified != files,
+            awaits_notification: self.awaits_notification(app),
             refusal: None,
             worker_failures: Vec::new(),
         };
@@ -340,6 +351,12 @@ impl World {
         replica
     }
 
+    fn awaits_notification(&self, app: &App) -> bool {
+        let (files, _) = self.files(app);
+        let holds_withdrawn = app.versions.iter().zip(files).any(|(held, shown)| *held > shown);
+        self.reloads() && (app.notified != files || holds_withdrawn)
+    }
+
     /// The run and the change of the order that a node has yet to carry out.
     fn new_order(&self, app: &App) -> Option<(String, u64)> {
         let rollout = self.rollout().filter(|rollout| rollout.progress.pause.is_none())?;
@@ -359,8 +376,8 @@ impl World {
             self.restart(number);
         } else if self.reloads() {
             self.record_receipt(number);
-            let (files, _) = self.files(&self.apps[number]);
-            if std::mem::replace(&mut self.apps[number].notified, files) != files {
+            if self.awaits_notification(&self.apps[number]) {
+                self.apps[number].notified = self.files(&self.apps[number]).0;
                 self.reread(number);
             }
         } else {

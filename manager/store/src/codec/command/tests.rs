@@ -386,6 +386,8 @@ fn history() -> Vec<Command> {
     commands.extend(rollout::later_source_steps());
     commands.extend(operators::commands());
     commands.extend(services::window());
+    commands.push(Command::RaiseLevel { level: 5, members: [3].into() });
+    commands.push(rollout::step_states());
     commands
 }
 

@@ -6,7 +6,8 @@ use keyhole_domain::{
 use keyhole_state::{
     ChangedSecret, Command, Finding, FindingKind, ItemSync, Mismatch, NewField, NewTemplate,
     OwnerRef, Platform, RenderedResult, ReplicaRef, RolloutChange, RolloutProgress, RolloutUpdate,
-    RotateItem, SealedValue, ServiceFailure, ServiceRequest, SourceStep, Step, StoreItem,
+    RotateItem, SealedValue, ServiceFailure, ServiceRequest, SourceStep, Step, StepState,
+    StoreItem,
 };
 
 /// It needs the service of `canary_rotation`. `index` is that of the command before these.
@@ -44,6 +45,7 @@ pub(super) fn commands(index: u64) -> Vec<Command> {
     let progress = Some(RolloutProgress {
         steps: vec![Step {
             replica: replica.clone(),
+            state: None,
             since: 2,
             change: 3,
             refusal: Some("no".into()),
@@ -156,6 +158,7 @@ pub(super) fn first_run() -> Vec<Command> {
         OwnerRef { kind: "Deployment".into(), namespace: "shop".into(), name: "web".into() };
     let step = Step {
         replica: ReplicaRef { owner: Some(owner.into()), ..replica() },
+        state: None,
         since: 2,
         change: 3,
         refusal: None,
@@ -179,6 +182,22 @@ pub(super) fn first_run() -> Vec<Command> {
             read_at: Timestamp(5),
         },
     ]
+}
+
+/// The field of level 5.
+pub(super) fn step_states() -> Command {
+    let states = [StepState::Ordered, StepState::Started, StepState::Proven, StepState::Failed];
+    let steps = states.map(|state| Step {
+        replica: replica(),
+        state: Some(state),
+        since: 2,
+        change: 3,
+        refusal: None,
+        first_read_millis: None,
+    });
+    let progress = Some(RolloutProgress { steps: steps.into(), ..Default::default() });
+    let service = ServiceId::from_entropy([36; 16]);
+    Command::UpdateRollouts { updates: vec![RolloutUpdate { service, expected: 1, progress }] }
 }
 
 /// The rotator's steps of level 4, for the login of [`commands`].

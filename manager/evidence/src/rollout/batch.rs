@@ -1,0 +1,112 @@
+//! Applies one poll to the steps of the batch.
+//!
+//! Invariant: a batch completes as a whole, because successors without a stable name are interchangeable.
+
+use keyhole_domain::min_level;
+use keyhole_state::{FindingKind, Platform, ReplicaRef, RolloutProgress, Step, StepState};
+
+use super::blame::Fault;
+use super::step::{Event, Transition, transition};
+use super::supervisor::Occupant;
+use super::{Judge, Replica};
+
+/// Bounds the size of a rollout's row, and of a request to the nodes.
+pub(super) const MAX_BATCH: usize = 1024;
+
+#[derive(Default)]
+pub(super) struct BatchOutcome<'a> {
+    /// The events of the steps that are not proven.
+    pub(super) obstacles: Vec<Event>,
+    /// The replicas whose steps have ended, although they need another.
+    pub(super) requeued: Vec<&'a Replica>,
+}
+
+impl<'a> Judge<'a> {
+    pub(super) fn advance_batch(
+        self,
+        fatal: &[&Fault<'_>],
+        progress: &mut RolloutProgress,
+    ) -> BatchOutcome<'a> {
+        let mut outcome = BatchOutcome::default();
+        if progress.steps.is_empty() {
+            return outcome;
+        }
+        let mut steps = std::mem::take(&mut progress.steps);
+        self.reorder(&mut steps);
+        for (step, occupant) in steps.iter().zip(self.occupants_of_steps(&steps)) {
+            let event = self.event(step, occupant, fatal);
+            match transition(self.recorded_state(step), &event) {
+                Transition::To(state) => {
+                    let updated = self.updated_order(step, occupant, &event);
+                    progress.steps.push(Step { state: self.storable(state), ..updated });
+                    if state != StepState::Proven {
+                        outcome.obstacles.push(event);
+                    }
+                }
+                Transition::Requeue => outcome.requeued.extend(occupant.replica()),
+                Transition::Drop => {}
+            }
+        }
+        if outcome.obstacles.is_empty() {
+            progress.steps.clear();
+            progress.active_at = self.observed.now;
+        }
+        outcome
+    }
+
+    /// Lets the platforms replace the orders that cannot bring the latest change.
+    fn reorder(self, steps: &mut [Step]) {
+        let occupants = self.occupants_of_steps(steps);
+        for (step, occupant) in steps.iter_mut().zip(occupants) {
+            if !self.awaits_first_reports(step)
+                && let Some(new) = self.supervisor(&step.replica).reorder(step, occupant)
+            {
+                *step = new;
+            }
+        }
+    }
+
+    /// A step outlives a new change, so that a second bad value hits the same replica. Its order is then
+    /// given again for that change.
+    fn updated_order(self, step: &Step, occupant: Occupant<'_>, event: &Event) -> Step {
+        match (event, occupant) {
+            (Event::Silent(_), _) => step.clone(),
+            (Event::Broken(cause), _) if cause.kind == FindingKind::RestartFailed => {
+                Step { refusal: cause.detail.clone(), ..step.clone() }
+            }
+            _ if !self.is_for_earlier_change(step) => step.clone(),
+            (_, Occupant::Original(replica)) if self.needs_update(replica) => {
+                self.order_for(replica)
+            }
+            _ => Step { change: self.rollout.change.revision.index, refusal: None, ..step.clone() },
+        }
+    }
+
+    pub(super) fn order_for(self, replica: &Replica) -> Step {
+        let first_read_millis =
+            replica.first_read_after.and_then(|time| time.as_millis().try_into().ok());
+        Step { first_read_millis, ..self.order_for_run(&replica.id) }
+    }
+
+    pub(super) fn order_for_run(self, run: &ReplicaRef) -> Step {
+        let mut replica = run.clone();
+        // A canary pod restarts in place, because its replacement would get the current version.
+        if replica.platform == Platform::Pod && self.is_canary(replica.task) {
+            replica.platform = Platform::Supervised;
+        }
+        // A report may be seconds old. If the run has ended meanwhile, its successor may exist already.
+        let ended = self.state.running_or_ended_task(&run.task).filter(|task| task.end.is_some());
+        Step {
+            replica,
+            state: self.storable(StepState::Ordered),
+            since: ended.map_or(self.state.index(), |task| task.claimed_index),
+            change: self.rollout.change.revision.index,
+            refusal: None,
+            first_read_millis: None,
+        }
+    }
+
+    fn storable(self, state: StepState) -> Option<StepState> {
+        (self.state.level() >= min_level::STEP_STATES).then_some(state)
+    }
+}

@@ -1,0 +1,175 @@
+//! Decides which replicas need a step, and which of them come next.
+//!
+//! Invariant: a healthy replica is restarted only while every replica that this rollout has stopped or lost
+//! has a healthy successor. `rotate --now` is the one exception.
+
+use std::cmp::Reverse;
+use std::collections::BTreeSet;
+
+use keyhole_state::{Platform, RolloutProgress};
+
+use super::batch::MAX_BATCH;
+use super::blame::Fault;
+use super::supervisor::Occupant;
+use super::{Health, Judge, Replica};
+
+impl<'a> Judge<'a> {
+    /// Whether a replica needs its service's `--on-rotate`.
+    pub(super) fn needs_update(self, replica: &Replica) -> bool {
+        if self.service.spec.restarts() {
+            return replica.is_outdated;
+        }
+        // A program that cannot be notified is no problem unless it has an old version.
+        replica.awaits_notification && (replica.refusal.is_none() || replica.is_outdated)
+    }
+
+    pub(super) fn can_update(self, replica: &Replica) -> bool {
+        if self.service.spec.restarts() {
+            self.is_restartable(&replica.id)
+        } else {
+            replica.refusal.is_none()
+        }
+    }
+
+    pub(super) fn outdated(self) -> impl Iterator<Item = &'a Replica> {
+        self.observed.replicas.iter().filter(move |replica| self.needs_update(replica))
+    }
+
+    /// The replicas that this rollout still has to restart or notify.
+    pub(super) fn pending(self) -> impl Iterator<Item = &'a Replica> {
+        self.outdated().filter(move |replica| self.can_update(replica))
+    }
+
+    /// Adds steps that start the units and containers which an earlier change has left down.
+    pub(super) fn revive_crashed(self, progress: &mut RolloutProgress) {
+        let down =
+            self.observed.exits.iter().filter(|exit| exit.can_start && exit.id.has_stable_name());
+        let faults = down.filter_map(|exit| self.exit_fault(exit));
+        for fault in faults.filter(|fault| self.should_revive(fault)) {
+            let run = &fault.finding.replica;
+            let has_step = progress.steps.iter().any(|step| step.replica.is_same_slot(run));
+            if !has_step && progress.steps.len() < MAX_BATCH {
+                progress.steps.push(self.order_for_run(run));
+            }
+        }
+    }
+
+    fn should_revive(self, fault: &Fault<'_>) -> bool {
+        // Any update of the service dismisses the report, but only `--force` gives up the replica.
+        let is_abandoned = self.service.forced_at().is_some_and(|at| at >= fault.at);
+        if is_abandoned || self.is_inside_unit(fault) {
+            return false;
+        }
+        let may_start = fault.change.is_canary || self.service.spec.on_rotate().is_some();
+        may_start && fault.change.revision < self.rollout.change.revision
+    }
+
+    /// Gives new steps to the replicas that have just had one, so that a second bad value hits no others.
+    /// The batch may have been larger than it may be now, as after `rotate --now`.
+    pub(super) fn order_again(self, mut requeued: Vec<&Replica>, progress: &mut RolloutProgress) {
+        let spec = &self.service.spec;
+        let size = if spec.restarts() { spec.update.batch_size() } else { 1 };
+        requeued.sort_by_key(|replica| self.health(replica) == Health::Healthy);
+        for replica in requeued {
+            let is_out = match self.health(replica) {
+                Health::Unhealthy => true,
+                // During a reload, it still serves.
+                Health::Starting | Health::Unknown => spec.restarts(),
+                Health::Healthy => false,
+            };
+            if is_out || progress.steps.len() < size {
+                progress.steps.push(self.order_for(replica));
+            }
+        }
+    }
+
+    /// Adds the next replicas to the batch. `are_all_proven` means that none is missing or unproven.
+    pub(super) fn order_next(self, are_all_proven: bool, progress: &mut RolloutProgress) {
+        // A container with several volumes is several tasks, and restarts once.
+        let slot = |replica: &'a Replica| (replica.id.node, &replica.id.name);
+        let occupants = self.occupants_of_steps(&progress.steps).into_iter();
+        let mut covered: BTreeSet<_> = occupants.filter_map(Occupant::replica).map(slot).collect();
+        let queue = self.pending().filter(|replica| covered.insert(slot(replica))).collect();
+        let next = if self.service.spec.restarts() {
+            self.next_restarts(queue, are_all_proven, progress)
+        } else {
+            self.next_notifications(queue, progress)
+        };
+        for replica in next.into_iter().take(MAX_BATCH.saturating_sub(progress.steps.len())) {
+            progress.steps.push(self.order_for(replica));
+            progress.active_at = self.observed.now;
+        }
+    }
+
+    fn next_restarts(
+        self,
+        mut queue: Vec<&'a Replica>,
+        are_all_proven: bool,
+        progress: &RolloutProgress,
+    ) -> Vec<&'a Replica> {
+        if self.rollout.change.is_urgent {
+            queue.retain(|replica| replica.health != Health::Unknown);
+            return queue;
+        }
+        // Replicas that are down have nothing to lose, and never wait.
+        let may_begin_batch = progress.steps.is_empty() && self.observed.unresponsive.is_empty();
+        if !may_begin_batch || queue.iter().any(|replica| self.is_down(replica)) {
+            queue.retain(|replica| self.is_down(replica));
+            return queue;
+        }
+
+        let next_health = if queue.iter().any(|replica| self.health(replica) == Health::Unhealthy) {
+            Health::Unhealthy
+        } else if are_all_proven {
+            Health::Healthy
+        } else {
+            // It may hang because of its old version.
+            Health::Starting
+        };
+        queue.retain(|replica| self.health(replica) == next_health);
+        // After a bad value, the youngest replicas are the ones that have it.
+        queue.sort_by_key(|replica| Reverse(replica.started_at));
+        queue.truncate(self.service.spec.update.batch_size());
+        queue
+    }
+
+    /// A notified replica keeps running, so one success is enough to notify all others together.
+    fn next_notifications(
+        self,
+        mut queue: Vec<&'a Replica>,
+        progress: &RolloutProgress,
+    ) -> Vec<&'a Replica> {
+        if self.rollout.change.is_urgent {
+            return queue;
+        }
+        if queue.iter().any(|replica| self.is_canary(replica.id.task)) {
+            queue.retain(|replica| self.is_canary(replica.id.task));
+            return queue;
+        }
+        if !progress.steps.is_empty() {
+            return Vec::new();
+        }
+        if queue.iter().all(|replica| self.is_down(replica)) {
+            return queue;
+        }
+
+        // A replica that has failed already has the least to lose. Otherwise, a healthy server that
+        // uses the secret gives the best evidence.
+        queue.sort_by_key(|replica| {
+            Reverse((
+                self.has_failed(&replica.id),
+                replica.id.platform != Platform::Job,
+                self.health(replica) == Health::Healthy,
+                replica.is_outdated,
+                replica.receipt.at,
+            ))
+        });
+        let update = self.service.spec.update;
+        queue.truncate(if self.has_notification_succeeded() {
+            update.notification_batch_size()
+        } else {
+            1
+        });
+        queue
+    }
+}

@@ -1,0 +1,124 @@
+//! The states of a step, and the difference between waiting and failing.
+
+use keyhole_evidence::rollout::{Event, ExitStatus, Phase, Transition, transition};
+use keyhole_state::problems::ProblemKind;
+use keyhole_state::{Command, Finding, FindingKind, Platform, RolloutUpdate, StepState};
+
+use crate::world::{Value, World, service};
+
+/// The youngest replica restarts first.
+const FIRST: usize = 2;
+
+fn finding(world: &World, kind: FindingKind) -> Finding {
+    Finding { replica: world.apps[FIRST].id.clone(), kind, detail: None }
+}
+
+/// The machine of the first step has died an hour ago.
+fn late_rollout(level: u32, value: Value) -> World {
+    let mut world = World::at_level(level, Platform::Unit, "restart");
+    world.rotate(value);
+    world.wait(3);
+    world.cut_power(FIRST);
+    world.wait(3600);
+    world
+}
+
+#[test]
+fn the_specification_shows_every_transition() {
+    let specification = include_str!("../../../../docs/spec/rollouts.md");
+    let why = finding(&World::new(Platform::Unit, "restart"), FindingKind::Missing);
+    let states = [StepState::Ordered, StepState::Started, StepState::Proven, StepState::Failed];
+    assert!(specification.contains("| ordered | started | proven | failed |\n|---"));
+    for (name, event) in [
+        ("silent", Event::Silent(why.clone())),
+        ("waiting", Event::Waiting(why.clone())),
+        ("running", Event::Running(why.clone())),
+        ("healthy", Event::Healthy),
+        ("broken", Event::Broken(why)),
+        ("outdated", Event::Outdated),
+        ("obsolete", Event::Obsolete),
+    ] {
+        let cells = states.map(|state| match transition(state, &event) {
+            Transition::To(next) => format!("{next:?}").to_lowercase(),
+            Transition::Requeue => "requeued".to_owned(),
+            Transition::Drop => "dropped".to_owned(),
+        });
+        let row =
+            specification.lines().find(|line| line.starts_with(&format!("| **{name}**"))).unwrap();
+        assert!(row.ends_with(&format!("| {} |", cells.join(" | "))), "{row}");
+    }
+}
+
+#[test]
+fn only_level_5_stores_the_states() {
+    let stored = [StepState::Ordered, StepState::Started, StepState::Failed].map(Some);
+    for (level, expected) in [(4, &[None][..]), (5, &stored)] {
+        let mut world = World::at_level(level, Platform::Unit, "restart");
+        world.rotate(Value::ExitsAfter(3));
+        let mut states = Vec::new();
+        for _ in 0..10 {
+            world.wait(1);
+            states.push(world.rollout().unwrap().progress.steps[0].state);
+        }
+        states.dedup();
+        assert_eq!(states, expected);
+    }
+}
+
+#[test]
+fn a_dead_machine_makes_a_step_late_until_it_returns() {
+    for level in [4, 5] {
+        let mut world = late_rollout(level, Value::Good);
+        let problem = world.problem(ProblemKind::Restart).unwrap();
+        assert!(problem.text.contains("is late") && problem.text.contains("does not answer"));
+        assert_eq!((problem.command.as_str(), world.orders.len()), ("keyhole service ps web", 1));
+        world.reconnect();
+        assert!(matches!(world.phase(), Some(Phase::Waiting(_))));
+        world.wait(30);
+        assert_eq!((world.serving(), world.problems()), (vec![world.current(); 3], vec![]));
+    }
+}
+
+#[test]
+fn a_bad_value_still_fails_after_a_long_wait() {
+    let mut world = World::new(Platform::Unit, "restart");
+    world.rotate(Value::ExitsAfter(4));
+    world.wait(3);
+    world.stop(FIRST, ExitStatus::Code(0));
+    world.wait(3600);
+    world.restart(FIRST);
+    world.wait(30);
+    assert!(matches!(world.phase(), Some(Phase::Failed(_))));
+}
+
+#[test]
+fn force_abandons_a_step_only_once_it_is_late() {
+    let mut world = World::new(Platform::Unit, "restart");
+    world.rotate(Value::Good);
+    world.wait(3);
+    world.stop(FIRST, ExitStatus::Stopped);
+    world.update(|_| {});
+    world.wait(400);
+    world.update(|spec| spec.update.parallelism = Some(1));
+    world.wait(30);
+    assert_eq!(world.orders.len(), 1);
+    world.update(|_| {});
+    world.wait(30);
+    assert_eq!((world.serving(), world.problems()), (vec![world.current(); 2], vec![]));
+}
+
+#[test]
+fn a_pause_of_release_0_5_stays_only_if_something_has_failed() {
+    for (kind, orders) in [(FindingKind::Missing, 3), (FindingKind::Crashed, 1)] {
+        let mut world = late_rollout(4, Value::Good);
+        let rollout = world.rollout().unwrap();
+        let mut progress = rollout.progress.clone();
+        progress.pause = Some(finding(&world, kind));
+        let update =
+            RolloutUpdate { service: service(), expected: rollout.index, progress: Some(progress) };
+        world.try_run(Command::UpdateRollouts { updates: vec![update] }).unwrap();
+        world.reconnect();
+        world.wait(60);
+        assert_eq!(world.orders.len(), orders, "{kind:?}");
+    }
+}
