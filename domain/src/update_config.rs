@@ -12,6 +12,9 @@ pub struct UpdateConfig {
 }
 
 impl UpdateConfig {
+    pub const DEFAULT_MONITOR: Duration = Duration::from_secs(5);
+    const SHORT_MONITOR: Duration = Duration::from_secs(2);
+
     /// How many tasks restart at once.
     pub fn batch_size(self) -> usize {
         match self.parallelism {
@@ -29,7 +32,7 @@ impl UpdateConfig {
     /// How long a task must stay healthy. The default is longer if it has restarted, or if other tasks
     /// wait for the result.
     pub fn monitor(self, is_long: bool) -> Duration {
-        let default = if is_long { 5_000 } else { 2_000 };
-        Duration::from_millis(self.monitor_millis.unwrap_or(default))
+        let default = if is_long { Self::DEFAULT_MONITOR } else { Self::SHORT_MONITOR };
+        self.monitor_millis.map_or(default, Duration::from_millis)
     }
 }

@@ -76,6 +76,10 @@ pub enum Phase {
     Unanswered(NodeId),
     /// All updated replicas have been healthy for the monitor period.
     Healthy,
+    /// The cluster or a node is too old to judge a task, for this reason.
+    Unknown(String),
+    /// There is no recent change.
+    Idle,
 }
 
 /// The result of [`assess`].
@@ -112,8 +116,13 @@ pub fn assess(
     rollout: &Rollout,
     observed: &Observation,
 ) -> Assessment {
-    let judge = Judge::new(state, service, rollout, observed);
     let mut progress = rollout.progress.clone();
+    if rollout.is_idle() {
+        let phase = state.rollout_gap(service.id).map_or(Phase::Idle, Phase::Unknown);
+        return Assessment { progress, phase, is_finished: true, healthy: 0, outdated: 0 };
+    }
+
+    let judge = Judge::new(state, service, rollout, observed);
     progress.skipped = judge.skipped();
     // A node is back, so the time for its replicas begins now.
     if progress.skipped < rollout.progress.skipped {
@@ -215,7 +224,7 @@ impl<'a> Judge<'a> {
         } else if let Some(refusal) = self.refused_notification() {
             Phase::Failed(refusal)
         } else {
-            Phase::Healthy
+            self.state.rollout_gap(self.service.id).map_or(Phase::Healthy, Phase::Unknown)
         }
     }
 

@@ -31,8 +31,8 @@ struct PollResult {
     users: BTreeMap<String, Vec<String>>,
     /// Whether any of them is known to have an old version. The others may be silent.
     is_use_certain: bool,
-    /// The programs that have yet to be notified or watched.
-    unproven: Vec<String>,
+    /// The nodes that could not report a crash.
+    silent: Vec<String>,
     /// The services whose health the cluster cannot judge.
     unknown: Vec<String>,
     /// The rollouts that are under way.
@@ -77,7 +77,7 @@ pub(super) async fn run(
         last_response = Instant::now();
 
         let mut result = PollResult::new(changed, statuses, &list.rollouts)?;
-        let is_clear = result.users.is_empty() && result.unproven.is_empty();
+        let is_clear = result.users.is_empty() && result.silent.is_empty();
         clear_since = is_clear.then(|| clear_since.unwrap_or(polled_at));
         if clear_since.is_some_and(|since| polled_at - since < Duration::from_nanos(list.age)) {
             result.pending.push("a node has not reported the health of its tasks yet".to_owned());
@@ -167,8 +167,10 @@ impl PollResult {
             status.tasks.iter().any(|file| readers::uses_old(file) == Verdict::Yes);
         self.evidence.extend(prefixed(vec![readers::evidence(status)]));
         self.evidence.extend(prefixed(readers::idle_holders(status)));
-        self.unproven.extend(prefixed(unproven(status)));
-        // `Phase::Unknown` covers only running tasks, and a manager of 0.4 never answers it.
+        for node in &status.silent {
+            self.silent.push(format!("{name}: {node}, which has not reported why a task exited"));
+        }
+        // No rollout knows of such a task, because it has ended.
         if let Some(exit) = status.ends.iter().find(|exit| !exit.is_in_rollout) {
             self.unknown.push(format!(
                 "{name}: a program of {} has exited, and its node or the cluster level is too old \
@@ -210,7 +212,7 @@ impl PollResult {
         if let Some(rollout) = self.pending.first() {
             return Some(rollout.clone());
         }
-        let awaited: Vec<&String> = self.users.keys().chain(&self.unproven).collect();
+        let awaited: Vec<&String> = self.users.keys().chain(&self.silent).collect();
         Some(format!("{} left, such as {}", awaited.len(), awaited.first()?))
     }
 
@@ -239,8 +241,8 @@ impl PollResult {
                 [self.reload_advice, rollback_advice].concat()
             };
             ("old versions are still in use", [self.pending, users].concat(), advice)
-        } else if !self.pending.is_empty() || !self.unproven.is_empty() {
-            ("its outcome is unknown", [self.pending, self.unproven].concat(), rollback_advice)
+        } else if !self.pending.is_empty() || !self.silent.is_empty() {
+            ("its outcome is unknown", [self.pending, self.silent].concat(), rollback_advice)
         } else {
             self.evidence.iter().for_each(|line| console.note(line));
             return Ok(());
@@ -249,22 +251,6 @@ impl PollResult {
             .with_details(truncate_lines(lines))
             .with_details(truncate_lines(advice)))
     }
-}
-
-/// The tasks that are still watched for a crash, and the nodes that could not report one.
-fn unproven(secret: &v1::SecretDelivery) -> Vec<String> {
-    let mut lines = Vec::new();
-    for task in &secret.tasks {
-        if task.reads.as_ref().is_some_and(|reads| reads.trial() == v1::Trial::OfOldProcess) {
-            let v1::TaskDelivery { service, hostname, .. } = task;
-            lines
-                .push(format!("{service} on {hostname}, which is still being watched for a crash"));
-        }
-    }
-    for node in &secret.silent {
-        lines.push(format!("{node}, which has not reported why a task exited"));
-    }
-    lines
 }
 
 pub(super) fn describe_rollout(rollout: &v1::RolloutInfo) -> String {

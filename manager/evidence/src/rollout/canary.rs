@@ -1,25 +1,22 @@
 //! Decides whether canary versions have passed. The command that began them acts on the verdict.
 //!
-//! In each canary task, a process must read the new version and then stay up for the soak time, while
-//! the task is healthy by the rules of its rollout.
+//! A canary is a step whose monitor period is the soak time. It differs in one respect: where a rollout would
+//! go on without a read, a canary needs a process that has held the version for all that time.
 //!
 //! Invariant: the judge keeps no state, so any manager can answer the next request.
 
+mod reads;
+
 use std::time::Duration;
 
-use keyhole_domain::{HoldKind, SHORT_ID_LEN, Version};
-use keyhole_state::{CanaryTask, CanaryVersion, FindingKind, ScopedState, Secret, Task};
+use keyhole_domain::{HoldKind, SHORT_ID_LEN, UpdateConfig};
+use keyhole_state::{CanaryTask, CanaryVersion, FindingKind, ScopedState, Secret, StepState};
 
 use self::CanaryVerdict::{Failed, Passed, Pending};
-use super::{ExitStatus, Phase, Report};
+use self::reads::CanaryReads;
+use super::step::{Transition, transition};
+use super::{GRACE_PERIOD, Judge, PROGRESS_TIMEOUT, Phase, Replica, Report};
 use crate::{Process, Reader, Reports};
-
-/// A program must read the new version within the soak time, or within this time if it is longer.
-const MIN_READ_TIMEOUT: Duration = Duration::from_secs(5);
-/// Extra time for a task to restart before the read, and to become healthy after the soak.
-const RESTART_TIMEOUT: Duration = Duration::from_secs(60);
-/// How long a node may be unresponsive, or old workers may linger, after the soak.
-const INCONCLUSIVE_TIMEOUT: Duration = Duration::from_secs(10);
 
 #[derive(Debug, PartialEq, Eq)]
 pub enum CanaryVerdict {
@@ -42,22 +39,15 @@ pub struct CanaryJudge<'a> {
     pub has_check: bool,
 }
 
-/// What a node reports about the files of one task that have a secret's canary version.
-#[derive(Default)]
-struct CanaryReads<'a> {
-    /// Whether the node has not answered for every file, so that an unlisted process may still run.
-    is_incomplete: bool,
-    has_read: bool,
-    readers: Vec<&'a Reader>,
-    outdated: Vec<&'a Process>,
-}
-
 /// One secret in one canary task.
-struct Subject<'a> {
-    secret: &'a Secret,
-    version: Version,
+struct CanaryStep<'a> {
+    request: &'a CanaryJudge<'a>,
     rollout: &'a Report<'a>,
-    location: String,
+    /// The rollout's judge, with a monitor period of at least the soak time.
+    judge: Judge<'a>,
+    secret: &'a Secret,
+    version: &'a CanaryVersion,
+    canary: &'a CanaryTask,
 }
 
 impl CanaryJudge<'_> {
@@ -70,7 +60,17 @@ impl CanaryJudge<'_> {
                 return Failed("the canary is no longer active".to_owned());
             };
             for canary in &version.canaries {
-                match self.judge_task(secret, version, canary, reports) {
+                let Some(rollout) =
+                    self.rollouts.iter().find(|report| report.judge.service.id == canary.service)
+                else {
+                    return Failed(
+                        "the service of a canary is gone, or outside your scope".to_owned(),
+                    );
+                };
+                let judge =
+                    Judge { monitor: rollout.judge.monitor.max(self.soak_time), ..rollout.judge };
+                let step = CanaryStep { request: self, rollout, judge, secret, version, canary };
+                match step.verdict(reports) {
                     Passed(lines) => evidence.extend(lines),
                     Pending(awaited) => pending = pending.or(Some(awaited)),
                     failed @ Failed(_) => return failed,
@@ -85,106 +85,66 @@ impl CanaryJudge<'_> {
             None => Passed(evidence),
         }
     }
+}
 
-    fn judge_task(
-        &self,
-        secret: &Secret,
-        version: &CanaryVersion,
-        canary: &CanaryTask,
-        reports: &Reports,
-    ) -> CanaryVerdict {
-        let rollout = self.rollouts.iter().find(|report| report.judge.service.id == canary.service);
-        let Some((rollout, service)) = rollout.zip(self.viewer.service(canary.service)) else {
-            return Failed("the service of a canary is gone, or outside your scope".to_owned());
-        };
-        if matches!(rollout.assessment.phase, Phase::Failed(_) | Phase::Held(_)) {
-            return Failed(format!("{}: {}", service.name, rollout.summary().unwrap_or_default()));
-        }
-        if let Some(cause) = self.viewer.state.rollout_gap(service.id) {
-            return Failed(format!("{}: its health is unknown, because {cause}", service.name));
-        }
-        let location = format!(
-            "task {:.SHORT_ID_LEN$} of {} on {}",
-            canary.task.as_str(),
-            service.name,
-            rollout.hostname(canary.node)
-        );
-        let subject = Subject { secret, version: version.version, rollout, location };
-
-        let has_exited = rollout.judge.observed.exits.iter().any(|exit| {
-            exit.id.task == canary.task
-                && exit.receipt.revision.index >= version.index
-                && !matches!(exit.status, ExitStatus::Stopped | ExitStatus::Code(0))
-        });
-        let task = self.viewer.state.running_task(&canary.task);
-        if has_exited || (task.is_none() && !canary.may_move) {
+impl CanaryStep<'_> {
+    fn verdict(&self, reports: &Reports) -> CanaryVerdict {
+        let Judge { state, service, observed, .. } = self.judge;
+        if let Phase::Failed(_) | Phase::Held(_) | Phase::Unknown(_) = self.rollout.assessment.phase
+        {
             return Failed(format!(
-                "{} exited while it was testing {}",
-                subject.location,
-                subject.value()
+                "{}: {}",
+                service.name,
+                self.rollout.summary().unwrap_or_default()
             ));
         }
-        let Some(task) = task else { return self.judge_unread(&subject, &CanaryReads::default()) };
-        match self.reads(&subject, task, reports) {
-            Some(reads) => self.judge_soak(&subject, task, &reads),
+        let Some(task) = state.running_task(&self.canary.task) else {
+            return if self.canary.may_move {
+                self.await_step(format!("{} has no running replacement", self.location()))
+            } else {
+                Failed(format!("{} exited while it was testing {}", self.location(), self.value()))
+            };
+        };
+        let Some(reads) = CanaryReads::find(self.judge, self.secret, task, reports) else {
             // The task was chosen for another secret of the same rotation.
-            None => Passed(Vec::new()),
+            return Passed(Vec::new());
+        };
+
+        let replica = self.judge.replicas_of(task.id).next();
+        let silence =
+            || format!("cannot assess {}, because its node does not respond", self.location());
+        match (replica, reads.oldest_reader()) {
+            _ if observed.unresponsive.contains(&task.node) => self.await_step(silence()),
+            _ if reads.is_incomplete || observed.offline.contains(&task.node) => {
+                self.await_evidence(replica, silence())
+            }
+            (Some(replica), Some(reader)) if self.is_about_canary(replica) => {
+                self.judge_reader(replica, reader, &reads)
+            }
+            (Some(replica), None) if !self.awaits_order(replica) => {
+                self.judge_unread(replica, &reads)
+            }
+            _ => self.await_step(self.awaited_read()),
         }
     }
 
-    /// `None` if the task has no file with the canary version.
-    fn reads<'r>(
-        &self,
-        subject: &Subject<'_>,
-        task: &Task,
-        reports: &'r Reports,
-    ) -> Option<CanaryReads<'r>> {
-        let grants = subject.rollout.judge.service.grants_of(task.id);
-        let mut found: Option<CanaryReads<'_>> = None;
-        for carrier in self.viewer.state.secret_and_results(subject.secret.id) {
-            let unpinned =
-                grants.iter().filter(|grant| grant.secret == carrier.id && grant.pinned.is_none());
-            let Some((canary, pattern)) =
-                carrier.canary.as_ref().zip(unpinned.map(|grant| grant.reads).min())
-            else {
-                continue;
-            };
-            let found = found.get_or_insert_default();
-            let reads = reports
-                .get(&task.node)
-                .and_then(|node| node.answers.get(&carrier.id)?.tasks.get(&task.id))
-                .filter(|reads| reads.is_checked && reads.files.contains(&Some(canary.version)));
-            let Some(reads) = reads else {
-                found.is_incomplete = true;
-                continue;
-            };
-            found.has_read |= reads.last_read == Some(canary.version);
-            found.readers.extend(
-                reads.readers.iter().filter(|reader| reader.process.version == Ok(canary.version)),
-            );
-            found
-                .outdated
-                .extend(reads.processes.iter().filter(|process| pattern.counts(process.kind)));
-        }
-        found
+    /// A busy node answers with its previous survey, which may be from before the read.
+    fn is_about_canary(&self, replica: &Replica) -> bool {
+        let is_after_read = replica.has_read || replica.observed_at >= self.judge.observed.now;
+        is_after_read && replica.receipt.revision.index >= self.version.index
     }
 
-    fn read_timeout(&self, subject: &Subject<'_>) -> Duration {
-        let timeout = self.soak_time.max(MIN_READ_TIMEOUT);
-        if subject.rollout.judge.service.spec.restarts() {
-            timeout.saturating_add(RESTART_TIMEOUT)
-        } else {
-            timeout
-        }
+    fn awaits_order(&self, replica: &Replica) -> bool {
+        self.judge.needs_update(replica) && self.judge.can_update(replica)
     }
 
     /// Judges a task in which no running process has the canary version.
-    fn judge_unread(&self, subject: &Subject<'_>, reads: &CanaryReads<'_>) -> CanaryVerdict {
-        let Subject { secret, location, .. } = subject;
-        let value = subject.value();
-        let timeout = self.read_timeout(subject);
-        if self.waited < timeout {
-            Pending(format!("{}: waiting for a read in {location}", secret.name))
+    fn judge_unread(&self, replica: &Replica, reads: &CanaryReads<'_>) -> CanaryVerdict {
+        let location = self.location();
+        let value = self.value();
+        let timeout = self.read_timeout(Some(replica));
+        if self.elapsed(Some(replica)) < timeout {
+            Pending(self.awaited_read())
         } else if reads.has_read {
             Failed(format!("a program has read {value} in {location}, but then exited"))
         } else {
@@ -195,85 +155,131 @@ impl CanaryJudge<'_> {
         }
     }
 
-    fn judge_soak(
+    fn judge_reader(
         &self,
-        subject: &Subject<'_>,
-        task: &Task,
+        replica: &Replica,
+        reader: &Reader,
         reads: &CanaryReads<'_>,
     ) -> CanaryVerdict {
-        let Subject { secret, rollout, location, .. } = subject;
-        let overtime =
-            self.waited.saturating_sub(self.read_timeout(subject)).saturating_sub(self.soak_time);
-        let is_late = overtime >= INCONCLUSIVE_TIMEOUT;
-        if reads.is_incomplete || !rollout.judge.observed.has_answered(task.node) {
-            return pending_unless(
-                is_late,
-                format!("cannot assess {location}, because its node does not respond"),
-            );
+        let soak_time = self.request.soak_time;
+        let read = format!("{}: {} has read it", self.secret.name, describe(&reader.process));
+        if let Some(verdict) = self
+            .judge
+            .replicas_of(self.canary.task)
+            .find_map(|replica| self.unless_proven(replica, &read))
+        {
+            return verdict;
         }
-        let oldest =
-            reads.readers.iter().rev().max_by_key(|reader| reader.age.map(|age| age.as_secs()));
-        let Some((reader, replica)) = oldest.zip(rollout.judge.replicas_of(task.id).next()) else {
-            return self.judge_unread(subject, reads);
-        };
-
         // A supervisor may have replaced the process that first read the version.
-        let uptime =
-            replica.observed_at.since(replica.receipt.at).min(reader.age.unwrap_or(Duration::MAX));
-        let read = format!("{}: {} has read it", secret.name, describe(&reader.process));
-        let Some(after_soak) = uptime.checked_sub(self.soak_time) else {
-            return if is_late {
-                Failed(format!(
-                    "no program of {location} has run with {} for {}",
-                    subject.value(),
-                    seconds(self.soak_time)
-                ))
-            } else {
-                Pending(format!("{read}; {} left", seconds(self.soak_time - uptime)))
-            };
-        };
-        if let Some(reason) = self.leftover(subject, reads) {
-            return pending_unless(after_soak >= INCONCLUSIVE_TIMEOUT || is_late, reason);
+        if reader.age.is_some_and(|age| age < soak_time) {
+            let reason = format!(
+                "no program of {} has run with {} for {}",
+                self.location(),
+                self.value(),
+                seconds(soak_time)
+            );
+            return self.await_evidence(Some(replica), reason);
         }
-        match rollout.canary_finding(task) {
-            Some((kind, text)) => pending_unless(
-                kind != FindingKind::Monitored && after_soak >= RESTART_TIMEOUT,
-                text,
-            ),
-            None => {
-                Passed(vec![format!("{read}, and still runs after {}", seconds(self.soak_time))])
+        match self.leftover(reads) {
+            Some(reason)
+                if replica.unchanged_for().saturating_sub(self.judge.monitor) < GRACE_PERIOD =>
+            {
+                Pending(reason)
             }
+            Some(reason) => Failed(reason),
+            None => Passed(vec![format!("{read}, and still runs after {}", seconds(soak_time))]),
         }
     }
 
+    fn unless_proven(&self, replica: &Replica, read: &str) -> Option<CanaryVerdict> {
+        let event = self.judge.health_event(replica);
+        let finding = event.finding()?;
+        Some(match transition(StepState::Started, &event) {
+            Transition::To(StepState::Failed) => Failed(self.rollout.describe(finding)),
+            _ if finding.kind == FindingKind::Monitored => {
+                let left = self.judge.monitor.saturating_sub(replica.unchanged_for());
+                Pending(format!("{read}; {} left", seconds(left)))
+            }
+            _ => self.await_step(self.rollout.describe(finding)),
+        })
+    }
+
     /// Describes a process whose old version keeps the task from passing.
-    fn leftover(&self, subject: &Subject<'_>, reads: &CanaryReads<'_>) -> Option<String> {
+    fn leftover(&self, reads: &CanaryReads<'_>) -> Option<String> {
         // Old workers may be draining long connections. Only `--check` can distinguish that from a
         // rejected reload.
-        let old =
-            reads.outdated.iter().find(|old| old.kind == HoldKind::Variable || !self.has_check)?;
+        let old = reads
+            .outdated
+            .iter()
+            .find(|old| old.kind == HoldKind::Variable || !self.request.has_check)?;
         let consequence = if old.kind == HoldKind::Variable {
             " in a variable, which only --on-rotate restart replaces"
         } else {
             ", so the program may have rejected the new version; verify it with --check"
         };
-        let Subject { secret, location, .. } = subject;
         Some(format!(
-            "in {location}, {} still has an old version of {}{consequence}",
+            "in {}, {} still has an old version of {}{consequence}",
+            self.location(),
             describe(old),
-            secret.name
+            self.secret.name
         ))
     }
-}
 
-impl Subject<'_> {
-    fn value(&self) -> String {
-        format!("version {} of {}", self.version, self.secret.name)
+    /// Waits until the step is late.
+    fn await_step(&self, awaited: String) -> CanaryVerdict {
+        if self.request.waited.saturating_sub(self.judge.monitor) > PROGRESS_TIMEOUT {
+            Failed(format!("the canary is late: {awaited}"))
+        } else {
+            Pending(awaited)
+        }
     }
-}
 
-fn pending_unless(is_late: bool, text: String) -> CanaryVerdict {
-    if is_late { Failed(text) } else { Pending(text) }
+    /// Waits until the step has had its time to read and to be monitored.
+    fn await_evidence(&self, replica: Option<&Replica>, missing: String) -> CanaryVerdict {
+        let due = self.read_timeout(replica).saturating_add(self.judge.monitor);
+        if self.elapsed(replica).saturating_sub(due) < GRACE_PERIOD {
+            Pending(missing)
+        } else {
+            Failed(missing)
+        }
+    }
+
+    /// The time since the replica has started or received the version, or else since the command began.
+    fn elapsed(&self, replica: Option<&Replica>) -> Duration {
+        let Some(replica) = replica else { return self.request.waited };
+        let began = if replica.has_read {
+            replica.receipt.at
+        } else {
+            replica.receipt.at.max(replica.started_at)
+        };
+        replica.observed_at.since(began).min(self.request.waited)
+    }
+
+    /// A short soak time must not cut off the read, which a canary cannot do without.
+    fn read_timeout(&self, replica: Option<&Replica>) -> Duration {
+        let timeout = replica.map_or(self.judge.monitor, |replica| {
+            self.judge.read_timeout(replica.first_read_after)
+        });
+        timeout.max(UpdateConfig::DEFAULT_MONITOR)
+    }
+
+    fn awaited_read(&self) -> String {
+        format!("{}: waiting for a read in {}", self.secret.name, self.location())
+    }
+
+    fn location(&self) -> String {
+        let CanaryTask { task, node, .. } = self.canary;
+        format!(
+            "task {:.SHORT_ID_LEN$} of {} on {}",
+            task.as_str(),
+            self.judge.service.name,
+            self.rollout.hostname(*node)
+        )
+    }
+
+    fn value(&self) -> String {
+        format!("version {} of {}", self.version.version, self.secret.name)
+    }
 }
 
 fn describe(process: &Process) -> String {

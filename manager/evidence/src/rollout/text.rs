@@ -86,6 +86,8 @@ impl<'a> Report<'a> {
             Phase::Unanswered(node) => {
                 format!("node {} has not reported the health of its tasks", self.hostname(*node))
             }
+            Phase::Unknown(cause) => format!("its health is unknown, because {cause}"),
+            Phase::Idle => return None,
             Phase::Healthy => match healthy {
                 0 => return None,
                 1 => format!("1 task has {observed} for {monitor}"),
@@ -106,7 +108,7 @@ impl<'a> Report<'a> {
     /// Whether the rollout only needs more time.
     pub fn is_progressing(&self) -> bool {
         let is_on_course = match &self.assessment.phase {
-            Phase::Healthy => true,
+            Phase::Healthy | Phase::Idle => true,
             Phase::Waiting(step) => match step.kind {
                 FindingKind::Stopping
                 | FindingKind::Missing
@@ -115,7 +117,11 @@ impl<'a> Report<'a> {
                 FindingKind::Unhealthy => self.health_of(&step.replica) == Some(Health::Starting),
                 _ => false,
             },
-            Phase::Held(_) | Phase::Failed(_) | Phase::Late(_) | Phase::Unanswered(_) => false,
+            Phase::Held(_)
+            | Phase::Failed(_)
+            | Phase::Late(_)
+            | Phase::Unanswered(_)
+            | Phase::Unknown(_) => false,
         };
         is_on_course && !self.is_out()
     }
@@ -154,7 +160,7 @@ impl<'a> Report<'a> {
         let mut notes = Vec::new();
         // A refused notification is the summary.
         if self.judge.refused_notification().is_none() {
-            notes.extend(self.restart_warning());
+            notes.extend(self.replica_warning());
         }
         if let Some(failure) = &self.assessment.progress.failure
             && failure.finding.kind == FindingKind::FirstRunFailed
@@ -185,6 +191,21 @@ impl<'a> Report<'a> {
 
     /// Why a replica will not be restarted or notified for the latest change, or only with an outage.
     pub fn restart_warning(&self) -> Option<String> {
+        self.replica_warning().or_else(|| self.suspension())
+    }
+
+    fn suspension(&self) -> Option<String> {
+        let Judge { state, service, .. } = self.judge;
+        let action = match service.spec.on_rotate()? {
+            action if action.is_restart() => "restarts",
+            // An old node notifies its tasks by itself.
+            _ if state.runs_rollouts() => return None,
+            _ => "reloads",
+        };
+        Some(format!("{action} are suspended, because {}", state.rollout_gap(service.id)?))
+    }
+
+    fn replica_warning(&self) -> Option<String> {
         if let Some(replica) = self.left_out().next() {
             return Some(self.explain_not_restarted(replica));
         }
@@ -214,7 +235,7 @@ impl<'a> Report<'a> {
         (text, format!("systemctl restart {}", shell_quote(&exit.id.name)))
     }
 
-    /// Why a canary does not count as healthy. `None` if it does.
+    /// Why a canary does not count as healthy, for the CLI of 0.4. `None` if it does.
     pub fn canary_finding(&self, canary: &Task) -> Option<(FindingKind, String)> {
         let mut replicas = self.judge.replicas_of(canary.id).peekable();
         if replicas.peek().is_none() {
@@ -402,7 +423,7 @@ impl<'a> Report<'a> {
         (!names.is_empty()).then(|| names.join(", "))
     }
 
-    fn describe(&self, finding: &Finding) -> String {
+    pub(super) fn describe(&self, finding: &Finding) -> String {
         let restarts = self.judge.service.spec.restarts();
         let predicate = match finding.kind {
             FindingKind::UnhandledSignal => {

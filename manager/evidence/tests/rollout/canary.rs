@@ -74,7 +74,7 @@ fn a_canary_passes_after_the_soak_and_fails_without_evidence() {
         ),
         (Value::ExitsAfter(20), 20, |_| {}, "Failed", "has exited"),
         (Value::WorkersFail, 3, |_| {}, "Failed", "keeps exiting"),
-        (Value::NeverHealthy, 90, |_| {}, "Failed", "is not healthy"),
+        (Value::NeverHealthy, 300, |_| {}, "Failed", "is not healthy"),
         (Value::Good, 30, |reads| reads.readers.clear(), "Failed", "in 30s, no program"),
         (Value::Good, 70, |reads| reads.is_checked = false, "Failed", "cannot assess"),
         (
@@ -99,4 +99,16 @@ fn a_canary_passes_after_the_soak_and_fails_without_evidence() {
         let after = verdict(value, seconds, change);
         assert!(after.starts_with(outcome) && after.contains(text), "{text}: {after}");
     }
+}
+
+#[test]
+fn a_survey_from_before_the_read_does_not_count_towards_the_soak() {
+    let mut world = World::new(Platform::Unit, "reload");
+    world.apps[0].survey_seconds = 4;
+    world.begin_canary(Value::Good);
+    while !matches!(judge(&world, 30, |_| {}).unwrap(), CanaryVerdict::Passed(_)) {
+        assert!(world.now.since(world.rollout().unwrap().change.at).as_secs() < 60);
+        world.wait(1);
+    }
+    assert!(world.now.since(world.apps[0].receipt.at).as_secs() >= 30);
 }

@@ -133,7 +133,10 @@ fn wait(world: &mut World, seconds: u64, check: &mut impl FnMut(&World)) {
         world.wait(1);
         check(world);
         match canary_verdict(world) {
-            Some(CanaryVerdict::Passed(_)) => world.end_canary(true),
+            Some(CanaryVerdict::Passed(_)) => {
+                assert_eq!(world.value(0, world.canary_version().unwrap()), Value::Good);
+                world.end_canary(true);
+            }
             Some(CanaryVerdict::Failed(_)) => world.end_canary(false),
             Some(CanaryVerdict::Pending(_)) | None => {}
         }

@@ -10,7 +10,7 @@ use keyhole_domain::{SecretId, ServiceId};
 use keyhole_evidence::rollout::{Phase, ReplicaState, Report, replica_statuses};
 use keyhole_proto::v1::{self, replica_info, rollout_info};
 use keyhole_state::problems::Problem;
-use keyhole_state::{FindingKind, LookupIntent, Rollout, Scope, ScopedState, Service, State};
+use keyhole_state::{FindingKind, LookupIntent, Rollout, Scope, ScopedState, State};
 use tonic::Status;
 
 use super::canaries;
@@ -137,24 +137,18 @@ fn service_uptake(scoped: ScopedState<'_>, observed: &ObservedRollout) -> Option
 fn info(scoped: ScopedState<'_>, observed: &ObservedRollout) -> Option<v1::RolloutInfo> {
     let state = scoped.state;
     let service = state.services().get(&observed.rollout.service)?;
-    if observed.rollout.is_idle() {
-        if let Some(unknown) = unknown_health(scoped, service) {
-            return Some(unknown);
-        }
-        return Some(v1::RolloutInfo {
-            service: scoped.service(service.id)?.name.to_string(),
-            phase: rollout_info::Phase::Idle.into(),
-            ..Default::default()
-        });
-    }
     let report = Report::new(scoped, service, &observed.rollout, &observed.observation);
     let (phase, changed_half) = match report.assessment.phase {
-        Phase::Healthy if state.rollout_gap(service.id).is_some() => {
-            return unknown_health(scoped, service);
+        Phase::Idle => {
+            return Some(v1::RolloutInfo {
+                service: scoped.service(service.id)?.name.to_string(),
+                phase: rollout_info::Phase::Idle.into(),
+                ..Default::default()
+            });
         }
         Phase::Healthy => (rollout_info::Phase::Healthy, None),
         Phase::Waiting(_) | Phase::Unanswered(_) => (rollout_info::Phase::Waiting, None),
-        Phase::Late(_) => (rollout_info::Phase::Unknown, None),
+        Phase::Late(_) | Phase::Unknown(_) => (rollout_info::Phase::Unknown, None),
         Phase::Failed(_) => (rollout_info::Phase::Failed, None),
         Phase::Held(mismatch) => {
             (rollout_info::Phase::Held, mismatch.changed_half().and_then(|id| scoped.secret(id)))
@@ -185,32 +179,12 @@ fn info(scoped: ScopedState<'_>, observed: &ObservedRollout) -> Option<v1::Rollo
         notes: report.notes(),
         remarks: report.remarks(),
         is_notifying: report.is_notifying(),
-        restart_warning: report
-            .restart_warning()
-            .or_else(|| unknown_health(scoped, service)?.restart_warning),
+        restart_warning: report.restart_warning(),
         silent_node: report.silent_node(),
         canary_doubts: doubts.collect(),
         is_paused: report.assessment.progress.pause.is_some(),
         ..info
     })
-}
-
-/// The answer for a service with tasks that no rollout can judge. `None` if it has no such task.
-fn unknown_health(scoped: ScopedState<'_>, service: &Service) -> Option<v1::RolloutInfo> {
-    let cause = scoped.state.rollout_gap(service.id)?;
-    let mut info =
-        v1::RolloutInfo { phase: rollout_info::Phase::Unknown.into(), ..Default::default() };
-    if scoped.service(service.id).is_some() {
-        info.service = service.name.to_string();
-        info.summary = Some(format!("its health is unknown, because {cause}"));
-        info.advice = vec!["to see what to upgrade: keyhole status".to_owned()];
-        if service.spec.restarts() {
-            info.restart_warning = Some(format!("restarts are suspended, because {cause}"));
-        } else if service.spec.on_rotate().is_some() && !scoped.state.runs_rollouts() {
-            info.restart_warning = Some(format!("reloads are suspended, because {cause}"));
-        }
-    }
-    Some(info)
 }
 
 fn info_with_replicas(
