@@ -105,6 +105,7 @@ mod ui;
 mod unlock;
 mod variables;
 mod volumes;
+mod waits;
 mod window;
 mod worker_death;
 

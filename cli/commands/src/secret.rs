@@ -6,6 +6,7 @@ pub(crate) mod canary;
 mod change;
 mod delivery;
 mod import;
+mod patience;
 mod read_wait;
 pub(crate) mod readers;
 pub(crate) mod remedy;

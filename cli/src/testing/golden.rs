@@ -139,7 +139,10 @@ fn a_watch_that_ends_early_is_a_failure() {
         waiting: vec!["beta".to_owned()],
         unreachable: vec![],
     }];
-    let ran = keyhole_with(&fake, &["secret", "rollback", "db", "--to", "1", "--wait"]);
+    let ran = keyhole_with(
+        &fake,
+        &["secret", "rollback", "db", "--to", "1", "--wait", "--wait-timeout=2s"],
+    );
     assert_eq!(ran.out, "db: version 1\n");
     assert!(ran.err.contains("beta"), "{}", ran.err);
     assert_eq!(ran.code, 1);

@@ -21,11 +21,10 @@ use keyhole_terminal::failure::Failure;
 use keyhole_terminal::render::listing::truncate_id;
 
 use super::delivery::WaitOptions;
+use super::patience::MANAGER_TIMEOUT;
 
 const DEFAULT_SOAK_TIME: Duration = Duration::from_secs(30);
 const POLL_INTERVAL: Duration = Duration::from_millis(200);
-/// How long the managers may be unavailable, as during an election.
-const MANAGER_TIMEOUT: Duration = Duration::from_secs(20);
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(5);
 /// How long `--check` may run, unless the soak time is longer.
 const CHECK_TIMEOUT: Duration = Duration::from_secs(60);

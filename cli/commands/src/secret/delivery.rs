@@ -9,8 +9,10 @@ use keyhole_client::secrets::rollouts;
 use keyhole_proto::v1;
 use keyhole_terminal::console::Console;
 use keyhole_terminal::failure::Failure;
-use tokio::time::{Instant, sleep, timeout_at};
+use tokio::time::{Instant, sleep, timeout};
+use tonic::Status;
 
+use super::patience::{MANAGER_TIMEOUT, Patience};
 use super::read_wait;
 
 /// Options for waiting until a change has reached the nodes.
@@ -25,6 +27,9 @@ pub(crate) struct WaitOptions {
     /// Whether the caller reports the delivery in its own words.
     #[arg(skip)]
     is_quiet: bool,
+    /// Whether `wait_timeout` is Keyhole's own, so that nobody has asked to wait for offline nodes.
+    #[arg(skip)]
+    is_default_timeout: bool,
 }
 
 /// What `--wait` waits for.
@@ -58,12 +63,16 @@ const REPORT_TIMEOUT: Duration = Duration::from_secs(5);
 const REPORT_INTERVAL: Duration = Duration::from_millis(100);
 /// The most nodes that a progress line names.
 const MAX_LISTED_NODES: usize = 5;
-/// The longest wait is 100 years. The sum of a larger limit and the current time could overflow.
-const MAX_WAIT_TIMEOUT: Duration = Duration::from_secs(3_600 * 24 * 36_500);
+const OFFLINE_NOTE: &str = "offline nodes get it when they reconnect";
 
 impl WaitOptions {
     pub(crate) fn for_delivery_within(timeout: Duration) -> Self {
-        Self { wait: Some(WaitFor::Delivery), wait_timeout: Some(timeout), is_quiet: false }
+        Self {
+            wait: Some(WaitFor::Delivery),
+            wait_timeout: Some(timeout),
+            is_quiet: false,
+            is_default_timeout: true,
+        }
     }
 
     /// Whether `--wait=false` was given.
@@ -130,19 +139,27 @@ impl WaitOptions {
         let revisions = changed.iter().filter_map(|secret| secret.revision);
         let revision = revisions.max_by_key(|r| (r.incarnation, r.index));
         let secrets = changed.iter().map(|secret| secret.id.clone()).collect();
-        let started = Instant::now();
-        self.wait_for_delivery(
-            manager,
-            console,
-            v1::WatchDeliveryRequest { revision, secrets, services: Vec::new(), is_resumed },
-        )
-        .await?;
-        match self.wait {
-            Some(WaitFor::Read) => {
-                read_wait::run(manager, console, changed, started, self.wait_timeout).await
-            }
-            _ => Ok(()),
+        let request =
+            v1::WatchDeliveryRequest { revision, secrets, services: Vec::new(), is_resumed };
+        if self.wait != Some(WaitFor::Read) {
+            return self.wait_for_delivery(manager, console, &request).await;
         }
+
+        // While a node is offline, a failure on the others must still end the wait.
+        let patience = &mut Patience::new(self.wait_timeout);
+        let progress =
+            follow_delivery(manager, console, &request, patience, OfflineNodes::Report).await?;
+        if self.wait_timeout.is_none() {
+            require_delivered(&progress)?;
+        }
+        let outcome = read_wait::run(manager, console, changed, patience).await;
+        if progress.unreachable.is_empty() {
+            return outcome;
+        }
+        outcome.map_err(|failure| failure.with_details([OFFLINE_NOTE.to_owned()]))?;
+        require_delivered(
+            &follow_delivery(manager, console, &request, patience, OfflineNodes::Await).await?,
+        )
     }
 
     /// With `--wait`, waits until the nodes that a change of these services affects have its revision.
@@ -154,42 +171,25 @@ impl WaitOptions {
         services: Vec<String>,
     ) -> Result<(), Failure> {
         let request = v1::WatchDeliveryRequest { revision, services, ..Default::default() };
-        self.wait_for_delivery(manager, console, request).await
+        self.wait_for_delivery(manager, console, &request).await
     }
 
     async fn wait_for_delivery(
         &self,
         manager: &mut ManagerClient,
         console: &mut Console,
-        request: v1::WatchDeliveryRequest,
+        request: &v1::WatchDeliveryRequest,
     ) -> Result<(), Failure> {
         if !self.is_enabled() {
             return Ok(());
         }
 
-        let mut stream =
-            manager.api.watch_delivery(request).await.map_err(wait_failure)?.into_inner();
-        let timeout = self.wait_timeout.unwrap_or(MAX_WAIT_TIMEOUT).min(MAX_WAIT_TIMEOUT);
-        let started = Instant::now();
-        let deadline = started + timeout;
-        let mut last = v1::DeliveryProgress::default();
-        let outcome = loop {
-            let wake_at = deadline.min(Instant::now() + PROGRESS_INTERVAL);
-            match timeout_at(wake_at, stream.message()).await {
-                // Nothing is new, so only the progress line is refreshed.
-                Err(_) if Instant::now() < deadline => {}
-                // Only nodes without a connection are left.
-                Err(_) if last.waiting.is_empty() && !last.unreachable.is_empty() => break Ok(()),
-                Err(_) => break Err(Failure::new(timeout_message(&last, timeout))),
-                Ok(Err(status)) => break Err(wait_failure(status)),
-                Ok(Ok(None)) => break Ok(()),
-                Ok(Ok(Some(progress))) => last = progress,
-            }
-            console.waiting(&progress_line(&last), started.elapsed());
+        let offline = match self.wait_timeout {
+            Some(_) if !self.is_default_timeout => OfflineNodes::Await,
+            _ => OfflineNodes::Report,
         };
-        console.progress("");
-        outcome?;
-
+        let patience = &mut Patience::new(self.wait_timeout);
+        let last = follow_delivery(manager, console, request, patience, offline).await?;
         require_delivered(&last)?;
         if self.wait == Some(WaitFor::Delivery) && !self.is_quiet {
             console.note(&match last.nodes {
@@ -200,6 +200,78 @@ impl WaitOptions {
         }
         Ok(())
     }
+}
+
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum OfflineNodes {
+    Report,
+    /// Wait until they return or are removed.
+    Await,
+}
+
+/// Waits until all connected nodes have a change, and returns the last report.
+async fn follow_delivery(
+    manager: &mut ManagerClient,
+    console: &mut Console,
+    request: &v1::WatchDeliveryRequest,
+    patience: &mut Patience,
+    offline: OfflineNodes,
+) -> Result<v1::DeliveryProgress, Failure> {
+    let mut last = v1::DeliveryProgress::default();
+    let mut reconnected_at: Option<Instant> = None;
+    let outcome = loop {
+        let left = patience.time_left().unwrap_or(Duration::MAX);
+        match timeout(left, watch_delivery(manager, console, request, patience, &mut last)).await {
+            // Only nodes without a connection are left.
+            Err(_) if last.waiting.is_empty() && !last.unreachable.is_empty() => break Ok(()),
+            Err(_) => {
+                break Err(Failure::new(timeout_message(&last, patience.limit.unwrap_or(left))));
+            }
+            Ok(Err(status)) if patience.reconnect(manager, status.code()).await => {
+                reconnected_at = Some(Instant::now())
+            }
+            Ok(Err(status)) => {
+                break Err(Failure::while_waiting("the change was saved", "secret status", &status));
+            }
+            Ok(Ok(())) => {
+                // The nodes of a manager that has restarted have to reconnect, too.
+                let may_return = offline == OfflineNodes::Await
+                    || reconnected_at.is_some_and(|at| at.elapsed() < MANAGER_TIMEOUT);
+                if last.unreachable.is_empty() || !may_return {
+                    break Ok(());
+                }
+                sleep(REPORT_INTERVAL).await;
+            }
+        }
+    };
+    console.progress("");
+    outcome.map(|()| last)
+}
+
+/// Reads one manager's reports into `last`. A manager waits only a few seconds for offline nodes.
+async fn watch_delivery(
+    manager: &mut ManagerClient,
+    console: &mut Console,
+    request: &v1::WatchDeliveryRequest,
+    patience: &mut Patience,
+    last: &mut v1::DeliveryProgress,
+) -> Result<(), Status> {
+    let mut stream = manager.api.watch_delivery(request.clone()).await?.into_inner();
+    loop {
+        match timeout(PROGRESS_INTERVAL, stream.message()).await {
+            Ok(Ok(Some(progress))) => *last = progress,
+            Ok(Ok(None)) => break,
+            Ok(Err(status)) => return Err(status),
+            // Nothing is new, but the connection holds.
+            Err(_) => patience.note_answer(),
+        }
+        console.waiting(&progress_line(last), patience.started.elapsed());
+    }
+    if last.waiting.is_empty() {
+        return Ok(());
+    }
+    let nodes = last.waiting.join(", ");
+    Err(Status::unavailable(format!("the manager stopped reporting before {nodes} had the change")))
 }
 
 /// Warns of tasks that Keyhole cannot restart. The change is saved, so an error is only a warning.
@@ -247,26 +319,16 @@ async fn reported_rollouts(
 fn require_delivered(last: &v1::DeliveryProgress) -> Result<(), Failure> {
     if !last.unreachable.is_empty() {
         return Err(Failure::new(format!(
-            "the change was saved, but not delivered to {}; offline nodes get it when they reconnect",
+            "the change was saved, but not delivered to {}; {OFFLINE_NOTE}",
             last.unreachable.join(", ")
-        )));
-    }
-    if !last.waiting.is_empty() {
-        return Err(Failure::new(format!(
-            "the manager stopped reporting before {} had the change; check with 'keyhole secret status'",
-            last.waiting.join(", ")
         )));
     }
     Ok(())
 }
 
-fn wait_failure(status: tonic::Status) -> Failure {
-    Failure::while_waiting("the change was saved", "secret status", &status)
-}
-
 fn progress_line(progress: &v1::DeliveryProgress) -> String {
-    let v1::DeliveryProgress { nodes, delivered, waiting, .. } = progress;
-    match waiting.as_slice() {
+    let v1::DeliveryProgress { nodes, delivered, waiting, unreachable } = progress;
+    match [&waiting[..], unreachable].concat().as_slice() {
         [] => format!("delivered to {delivered} of {nodes} nodes"),
         waiting => {
             let listed = waiting

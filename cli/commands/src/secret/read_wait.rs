@@ -13,13 +13,12 @@ use keyhole_proto::v1::{self, rollout_info::Phase};
 use keyhole_terminal::console::Console;
 use keyhole_terminal::failure::Failure;
 use tokio::time::{Instant, sleep};
-use tonic::{Code, Status};
+use tonic::Status;
 
+use super::patience::Patience;
 use super::{advice, readers};
 
 const POLL_INTERVAL: Duration = Duration::from_millis(500);
-/// How long the managers may be unavailable, as during an election.
-const MANAGER_TIMEOUT: Duration = Duration::from_secs(20);
 /// A short `--wait-timeout` must not fail only because the last program has to be watched for a moment.
 const GRACE_PERIOD: Duration = Duration::from_secs(3);
 /// How many lines of one kind an error has.
@@ -51,30 +50,21 @@ pub(super) async fn run(
     manager: &mut ManagerClient,
     console: &mut Console,
     changed: &[v1::SecretChanged],
-    started: Instant,
-    timeout: Option<Duration>,
+    patience: &mut Patience,
 ) -> Result<(), Failure> {
-    let mut last_response = Instant::now();
+    let Patience { started, limit: timeout, .. } = *patience;
     let mut clear_since = None;
     loop {
         let (statuses, polled_at, list) = match poll(manager, changed).await {
             Ok(answers) => answers,
-            Err(status)
-                if is_transient(&status)
-                    && last_response.elapsed() < MANAGER_TIMEOUT
-                    && timeout.is_none_or(|limit| started.elapsed() < limit) =>
-            {
-                sleep(POLL_INTERVAL).await;
-                manager.reconnect().await;
-                continue;
-            }
+            Err(status) if patience.reconnect(manager, status.code()).await => continue,
             Err(status) => {
                 let name = changed.first().map_or("SECRET", |secret| &secret.name);
                 let command = format!("secret status --wait=read {name}");
                 return Err(Failure::while_waiting("the change was saved", &command, &status));
             }
         };
-        last_response = Instant::now();
+        patience.note_answer();
 
         let mut result = PollResult::new(changed, statuses, &list.rollouts)?;
         let is_clear = result.users.is_empty() && result.silent.is_empty();
@@ -84,8 +74,10 @@ pub(super) async fn run(
         }
 
         let grace = if result.users.is_empty() { GRACE_PERIOD } else { Duration::ZERO };
-        let timed_out =
-            timeout.is_some_and(|limit| started.elapsed() >= limit.saturating_add(grace));
+        let timed_out = match timeout {
+            Some(limit) => started.elapsed() >= limit.saturating_add(grace),
+            None => list.rollouts.iter().any(|rollout| rollout.is_late),
+        };
         match result.progress() {
             Some(line) if result.failures.is_empty() && result.unknown.is_empty() && !timed_out => {
                 console.waiting(&line, started.elapsed())
@@ -109,10 +101,6 @@ async fn poll(
         statuses.push(secrets::status(manager, &secret.id).await?);
     }
     Ok((statuses, Instant::now(), rollouts(manager, changed).await?.into_inner()))
-}
-
-fn is_transient(status: &Status) -> bool {
-    [Code::Unavailable, Code::Unknown, Code::Cancelled].contains(&status.code())
 }
 
 impl PollResult {
@@ -195,6 +183,7 @@ impl PollResult {
             Phase::Healthy if rollout.summary.is_none() => {}
             Phase::Healthy => self.evidence.push(describe_rollout(rollout)),
             Phase::Waiting => self.pending.push(describe_rollout(rollout)),
+            Phase::Unknown if rollout.is_late => self.pending.push(describe_rollout(rollout)),
             Phase::Unknown => self.unknown.push(describe_rollout(rollout)),
             Phase::Failed | Phase::Held => self.failures.push(describe_rollout(rollout)),
         }
@@ -219,7 +208,8 @@ impl PollResult {
     fn outcome(self, console: &mut Console) -> Result<(), Failure> {
         self.warnings.iter().take(MAX_LINES).for_each(|warning| console.warn(warning));
         let mut rollback_advice = self.rollout_advice;
-        if rollback_advice.is_empty() && !self.previous.is_empty() {
+        // A service outside the scope comes without advice.
+        if rollback_advice.is_empty() && !self.failures.is_empty() && !self.previous.is_empty() {
             rollback_advice.push(format!("to roll back: {}", rollback_command(&self.previous)));
         }
         let users: Vec<String> = self

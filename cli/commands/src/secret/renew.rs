@@ -16,6 +16,7 @@ use tokio::time::{Instant, sleep};
 use tonic::Code;
 
 use super::delivery::WaitOptions;
+use super::patience::Patience;
 use super::read_wait::describe_rollout;
 use super::{readers, remedy};
 
@@ -92,25 +93,19 @@ async fn watch_rotations(
 ) -> Result<(), Failure> {
     let mut watches: BTreeMap<String, RotationWatch> = requested
         .into_iter()
-        .map(|rotation| (rotation.secret.clone(), RotationWatch::new(rotation, revoke_immediately)))
+        .map(|rotation| {
+            (rotation.secret.clone(), RotationWatch::new(rotation, revoke_immediately, timeout))
+        })
         .collect();
+    let mut patience = Patience::new(timeout);
     while !watches.is_empty() {
-        let rotations =
-            manager.api.list_rotations(v1::ListRequest {}).await?.into_inner().rotations;
-        let by_secret: BTreeMap<_, _> =
-            rotations.iter().map(|rotation| (&rotation.secret, rotation)).collect();
-        let mut finished = Vec::new();
-        for (id, watch) in &mut watches {
-            let Some(rotation) = by_secret.get(id) else {
-                return Err(Failure::new(format!("secret {} was removed", watch.name)));
-            };
-            let is_finished = watch.report_progress(rotation, manager, console).await?;
-            if is_finished {
-                finished.push(id.clone());
-            }
+        match poll_rotations(&mut watches, manager, console).await {
+            Ok(()) => patience.note_answer(),
+            Err(failure) => match failure.grpc_code() {
+                Some(code) if patience.reconnect(manager, code).await => {}
+                _ => return Err(failure),
+            },
         }
-        watches.retain(|id, _| !finished.contains(id));
-
         if let Some(limit) = timeout
             && watches.values().any(|watch| watch.started.elapsed() >= limit)
         {
@@ -128,10 +123,35 @@ async fn watch_rotations(
     Ok(())
 }
 
+/// Reports what is new, and removes the watches of finished rotations.
+async fn poll_rotations(
+    watches: &mut BTreeMap<String, RotationWatch>,
+    manager: &mut ManagerClient,
+    console: &mut Console,
+) -> Result<(), Failure> {
+    let rotations = manager.api.list_rotations(v1::ListRequest {}).await?.into_inner().rotations;
+    let by_secret: BTreeMap<_, _> =
+        rotations.iter().map(|rotation| (&rotation.secret, rotation)).collect();
+    let mut finished = Vec::new();
+    for (id, watch) in &mut *watches {
+        let Some(rotation) = by_secret.get(id) else {
+            return Err(Failure::new(format!("secret {} was removed", watch.name)));
+        };
+        let is_finished = watch.report_progress(rotation, manager, console).await?;
+        if is_finished {
+            finished.push(id.clone());
+        }
+    }
+    watches.retain(|id, _| !finished.contains(id));
+    Ok(())
+}
+
 /// Tracks what has been reported about one secret's rotation.
 struct RotationWatch {
     name: String,
     revoke_immediately: bool,
+    /// Whether the operator has chosen how long to wait, even for a late rollout.
+    has_timeout: bool,
     started: Instant,
     last_node_poll: Instant,
     /// The run before the request.
@@ -151,7 +171,7 @@ struct RotationWatch {
 }
 
 impl RotationWatch {
-    fn new(before: v1::RotationInfo, revoke_immediately: bool) -> Self {
+    fn new(before: v1::RotationInfo, revoke_immediately: bool, timeout: Option<Duration>) -> Self {
         let old = before.credentials.iter().filter(|credential| credential.ended_at == 0);
         Self {
             previous_version: before
@@ -163,6 +183,7 @@ impl RotationWatch {
             old: old.map(|credential| (credential.version, credential.id.clone())).collect(),
             name: before.name,
             run: before.run,
+            has_timeout: timeout.is_some(),
             started: Instant::now(),
             last_node_poll: Instant::now(),
             revoke_immediately,
@@ -303,8 +324,9 @@ impl RotationWatch {
                     console.warn(&format!("{}: {warning}", rollout.service));
                 }
             }
-            let waiting =
-                secret_rollouts.iter().filter(|rollout| rollout.phase() == Phase::Waiting);
+            let waiting = secret_rollouts
+                .iter()
+                .filter(|rollout| rollout.phase() == Phase::Waiting || rollout.is_late);
             let progress: Vec<String> = waiting.map(describe_rollout).collect();
             for line in progress.iter().filter(|line| !self.progress.contains(line)) {
                 console.hint(line);
@@ -313,6 +335,7 @@ impl RotationWatch {
             for rollout in secret_rollouts {
                 let verdict = match rollout.phase() {
                     Phase::Failed => "does not work",
+                    Phase::Unknown if rollout.is_late && self.has_timeout => continue,
                     Phase::Unknown => "is not known to work",
                     _ => continue,
                 };
