@@ -353,3 +353,45 @@ fn containers_that_share_a_network_and_a_secret_restart_in_turn() {
         assert_eq!(network("web"), network("vpn"));
     }
 }
+
+#[test]
+#[ignore = "needs root"]
+fn an_idle_exit_a_pause_and_a_reboot_are_not_blamed_on_the_secret() {
+    let test_env = TestEnv::new();
+    let disk = test_env.small_disk("disk", 2048);
+    // With the new value, it is idle at once.
+    let unit = WITH_CREDENTIAL.replace("/app /tmp/test/log", "/on-demand");
+    let units = [("idle.service", &*unit), ("idle.socket", "[Socket]\nListenStream=9000\n")];
+    let systemd = Systemd::boot_on(&test_env, &disk, &units);
+    let script =
+        "read x </run/secrets/pw; echo $x >>/tmp/test/idle; [ $x = two ] || exec sleep 999";
+    std::fs::write(systemd.dir().join("on-demand"), script).unwrap();
+    std::fs::write(systemd.dir().join("app"), APP.replace("exit' TERM", "exit 1' TERM")).unwrap();
+    systemd.ok(
+        "keyhole cluster init --advertise 127.0.0.1:7070 && echo one | keyhole secret create pw -",
+    );
+    systemd.ok("keyhole service create web --secret pw --on-rotate restart --update-monitor 1s");
+    systemd.start_docker();
+    systemd.ok("systemctl start idle.socket idle && docker volume create -d keyhole web");
+    systemd.ok(
+        "docker run -d --name app --restart always --network none -v web:/run/secrets:ro -v /tmp/test:/t \
+         --health-cmd true --health-interval 3s bb sh /t/app /t/log",
+    );
+    ["idle", "log"].iter().for_each(|log| wait_for_log(&systemd, log, "one"));
+    let assert_no_blame = |systemd: &Systemd| {
+        let before = systemd.ok("keyhole status");
+        systemd.ok("keyhole secret status --wait=read --wait-timeout 100s pw");
+        let status = before + &systemd.ok("keyhole status");
+        assert!(!status.contains("TASKS END") && !status.contains("rollback"), "{status}");
+    };
+
+    systemd.ok("echo two | keyhole secret rotate pw -");
+    assert_no_blame(&systemd);
+    wait_for_log(&systemd, "idle", "one two");
+    systemd.ok("docker pause app && docker unpause app");
+    assert_no_blame(&systemd);
+    systemd.power_off();
+    let systemd = Systemd::boot_again(&test_env, &disk);
+    wait_for_log(&systemd, "log", "one stop two stop two");
+    assert_no_blame(&systemd);
+}

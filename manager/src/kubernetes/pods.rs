@@ -31,6 +31,8 @@ pub(crate) struct PodStatus {
     pub(crate) controller: Option<OwnerRef>,
     pub(crate) has_probe: bool,
     pub(crate) is_ready: bool,
+    /// Whether its kubelet has last found it ready. Kubernetes overrides that for a lost machine.
+    pub(crate) was_last_ready: bool,
     /// When it last became ready, or stopped being so.
     pub(crate) since: Timestamp,
     /// Whether it was ready after its containers had started, or keeps crashing.
@@ -88,9 +90,12 @@ fn path(pod: &Pod) -> String {
 }
 
 fn status(pod: &Value) -> PodStatus {
-    let ready = items(&pod["status"]["conditions"])
-        .find(|condition| condition["type"] == "Ready")
-        .unwrap_or(&Value::Null);
+    let condition = |name: &str| {
+        items(&pod["status"]["conditions"])
+            .find(|condition| condition["type"] == name)
+            .unwrap_or(&Value::Null)
+    };
+    let ready = condition("Ready");
     let since = time(&ready["lastTransitionTime"]).unwrap_or_default();
     let containers = || {
         items(&pod["status"]["initContainerStatuses"])
@@ -108,6 +113,8 @@ fn status(pod: &Value) -> PodStatus {
         has_probe: items(&pod["spec"]["containers"])
             .any(|container| container["readinessProbe"].is_object()),
         is_ready: ready["status"] == "True",
+        was_last_ready: condition("ContainersReady")["status"] == "True"
+            && pod["spec"]["readinessGates"].is_null(),
         since,
         is_past_start: waiting == Some("CrashLoopBackOff")
             || started.is_some_and(|started| since.0 > started.0 + STATUS_LAG_NANOS),

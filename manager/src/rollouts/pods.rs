@@ -149,7 +149,13 @@ fn set_health(replica: &mut Replica, status: &PodStatus) {
         replica.detail = None;
     } else {
         replica.health_since = since;
-        replica.health = if status.is_past_start { Health::Unhealthy } else { Health::Starting };
+        replica.health = if status.was_last_ready {
+            Health::Unknown
+        } else if status.is_past_start {
+            Health::Unhealthy
+        } else {
+            Health::Starting
+        };
         replica.detail =
             Some(status.waiting.as_deref().map_or_else(|| "it is not ready".to_owned(), sanitize));
     }

@@ -33,6 +33,7 @@ use crate::evidence::notifier::Notifier;
 use crate::evidence::readers::ReaderTracker;
 use crate::kernel::cgroups::CgroupRoot;
 use crate::kernel::clock::now;
+use crate::kernel::systemd;
 use crate::serve::view_updater::UpdaterHandle;
 
 /// A manager may wait only 800 ms. If a survey takes longer than this, the reply carries the previous one.
@@ -165,6 +166,8 @@ impl HealthMonitor {
             orders.hold_back(request, &mut replicas);
             let mut exits: Vec<_> =
                 all_exits.extract_if(.., |exit| exit.run.service == *service).collect();
+            let has_new_exit =
+                exits.iter().any(|exit| exit.report.is_none() && !exit.run.is_ordered);
             let report = v1::HealthReport {
                 service: service.clone(),
                 asked_at: 0,
@@ -174,6 +177,10 @@ impl HealthMonitor {
                 failed_orders: orders.execute(request, &replicas, &exits, &mut platforms, sources),
                 replicas: replicas.into_iter().map(|replica| replica.report).collect(),
             };
+            // A shutdown stops programs and cancels restarts, which says nothing about their secrets.
+            if (has_new_exit || !report.failed_orders.is_empty()) && systemd::is_shutting_down() {
+                continue;
+            }
             for exit in &exits {
                 sources.exits.update(exit);
             }

@@ -41,6 +41,19 @@ impl UnitState {
         has_stopped && self.text("Job").is_empty() || self.text("SubState") == "auto-restart"
     }
 
+    /// Whether its socket starts it on demand, so that it may exit when it is idle.
+    pub fn is_socket_activated(&self) -> bool {
+        self.text("TriggeredBy").contains(".socket")
+    }
+
+    /// Whether it has exited successfully, and waits for the next connection.
+    pub fn is_idle(&self) -> bool {
+        self.is_socket_activated()
+            && self.is_down()
+            && self.text("Result") == "success"
+            && self.text("ActiveState") == "inactive"
+    }
+
     /// Whether the unit stays active although its program has exited, as with `RemainAfterExit=`.
     pub fn remains_active(&self) -> bool {
         self.is_job() && self.text("SubState") == "exited"
@@ -83,7 +96,7 @@ impl UnitState {
             _ => true,
         };
         by_policy
-            || self.text("TriggeredBy").contains(".socket")
+            || self.is_socket_activated()
             || !self.text("RestartForceExitStatus").is_empty()
             || !self.text("UpheldBy").is_empty()
     }
@@ -144,6 +157,11 @@ pub fn has_logged_stop(unit: &str, since: Timestamp, until: Timestamp) -> io::Re
         ["-qo", "cat", "--since", &since, "--until", &until, "_PID=1", UNIT_STOPPING, &unit];
     run("journalctl", &["--sync"])?;
     Ok(!run("journalctl", &query)?.is_empty())
+}
+
+pub fn is_shutting_down() -> bool {
+    systemctl(&["show", "--property=SystemState", "--value"])
+        .is_ok_and(|state| state.trim() == "stopping")
 }
 
 /// Runs `systemctl`, and returns its output.

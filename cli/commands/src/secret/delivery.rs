@@ -231,7 +231,11 @@ async fn follow_delivery(
                 reconnected_at = Some(Instant::now())
             }
             Ok(Err(status)) => {
-                break Err(Failure::while_waiting("the change was saved", "secret status", &status));
+                break Err(Failure::while_waiting(
+                    "the change was saved",
+                    "secret status",
+                    &status,
+                ));
             }
             Ok(Ok(())) => {
                 // The nodes of a manager that has restarted have to reconnect, too.

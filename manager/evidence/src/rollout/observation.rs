@@ -244,6 +244,7 @@ pub struct FailedRestart {
     pub task: TaskId,
     /// See [`ReplicaRef::run`].
     pub run: String,
-    /// The platform's error message. `None` if the unit or container was removed.
+    /// The platform's error message. `None` if the unit or container was removed, or starts on
+    /// demand.
     pub reason: Option<String>,
 }

@@ -11,7 +11,8 @@ use super::replicas::Replica;
 use super::run_report;
 use crate::evidence::exits::Exit;
 use crate::evidence::workload::Workload;
-use crate::kernel::process_handle::TICK_NANOS;
+use crate::kernel::process_handle::{TICK_NANOS, started_at};
+use crate::kernel::processes::ProcessStat;
 use crate::kernel::systemd::{self, UnitState};
 
 /// The position of the exit code in a wait(2) status.
@@ -99,7 +100,8 @@ fn classify(exit: &mut Exit, running: &[&Replica], platforms: &mut Platforms) ->
     let mut report = v1::ExitReport {
         at: exit.at.0,
         status: exit.status,
-        is_stopped: run.is_ordered,
+        // After a reboot, no platform remembers which programs the shutdown has stopped.
+        is_stopped: run.is_ordered || (exit.status != Some(0) && is_before_boot(exit.at)),
         ..Default::default()
     };
     // The platform may not have noticed the exit yet.
@@ -143,6 +145,10 @@ fn classify(exit: &mut Exit, running: &[&Replica], platforms: &mut Platforms) ->
     report
 }
 
+fn is_before_boot(at: Timestamp) -> bool {
+    ProcessStat::read(1).is_ok_and(|init| at < started_at(init.id(1)))
+}
+
 fn add_unit_details(
     report: &mut v1::ExitReport,
     unit: &UnitState,
@@ -168,6 +174,10 @@ fn add_unit_details(
     {
         // It was a helper, such as an `ExecStartPre=`, and the unit is still running.
         report.is_stopped = true;
+    }
+    // `NRestarts` may be from earlier crashes, and would make idle exits look like a crash loop.
+    if unit.is_socket_activated() && report.status == Some(0) && unit.text("Result") == "success" {
+        report.is_restarted = false;
     }
     report.is_stopped |= unit.was_stopped() && !exit.is_replaced && !report.is_out_of_memory;
 }

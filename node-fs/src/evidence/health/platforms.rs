@@ -73,6 +73,14 @@ impl WorkloadState {
         }
     }
 
+    /// Whether a workload that does not run has no need to: it is gone, or starts on demand.
+    pub(super) fn needs_no_start(&self) -> bool {
+        match self {
+            Self::Unit(unit) => unit.is_idle(),
+            _ => matches!(self, Self::Removed),
+        }
+    }
+
     /// Whether a restart policy starts the workload again after any exit.
     pub(super) fn always_restarts(&self) -> bool {
         match self {
@@ -158,6 +166,10 @@ fn container_health(container: &Container) -> (ReplicaHealth, String) {
     let check = container.state.health.clone().unwrap_or_default();
     let (health, detail) = match check.status.as_str() {
         "starting" => (ReplicaHealth::Starting, "its health check has not passed yet"),
+        // `docker pause` sets this state, which lasts until the next check.
+        "unhealthy" if check.failing_streak == 0 => {
+            (ReplicaHealth::Unknown, "it has not been checked since it was paused")
+        }
         "unhealthy" => (ReplicaHealth::Unhealthy, "its health check fails"),
         _ => {
             if check.failing_streak > 0 {

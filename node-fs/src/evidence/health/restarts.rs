@@ -119,7 +119,7 @@ impl RestartOrders {
                 .started
                 .get_mut(&key)
                 .filter(|started| !(started.is_notification && is_to_start));
-            if replica.is_none() && matches!(state, WorkloadState::Removed) {
+            if replica.is_none() && state.needs_no_start() {
                 fail(None);
             } else if let Some(started) = started {
                 started.last_mentioned = Instant::now();
