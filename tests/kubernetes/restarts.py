@@ -83,11 +83,31 @@ def single_replica(cluster: Cluster) -> None:
 
 
 def failed_job(cluster: Cluster) -> None:
+    """The warning outlasts the failed pod, until a run succeeds or the CronJob is gone."""
     cluster.run("echo good | keyhole secret create nightly - && keyhole service create nightly --secret nightly --pods shop/web")
     job = container("read -r value </run/secrets/nightly; sleep 1; [ $value = good ]")
-    cluster.create_pod("monday", containers=[job], volumes=[volume("nightly")], restartPolicy="Never")
+    pod = {"serviceAccountName": "web", "containers": [job], "volumes": [volume("nightly")], "restartPolicy": "Never"}
+    template = {"spec": {"backoffLimit": 0, "template": {"spec": pod}}}
+    spec = {"schedule": "0 0 * * *", "suspend": True, "successfulJobsHistoryLimit": 0, "jobTemplate": template}
+    cron_job = {"apiVersion": "batch/v1", "kind": "CronJob", "metadata": {"name": "nightly"}, "spec": spec}
+    cluster.run("kubectl create -n shop -f -", json.dumps(cron_job))
+
+    def is_reported() -> bool:
+        return "JOB FAILED" in cluster.run("keyhole status")
+
+    def run_with(value: str, day: str) -> None:
+        cluster.run(f"echo {value} | keyhole secret rotate nightly - && kubectl create job -n shop nightly-{day} --from cronjob/nightly")
+        until(f"the status of {day}", lambda: is_reported() == (value == "bad"))
+
+    cluster.create_pod("monday", **pod)
     cluster.run("kubectl wait -n shop pod/monday --for jsonpath={.status.phase}=Succeeded")
-    cluster.run("echo bad | keyhole secret rotate nightly -")
-    cluster.create_pod("tuesday", containers=[job], volumes=[volume("nightly")], restartPolicy="Never")
-    until("the warning", lambda: "JOB FAILED" in cluster.run("keyhole status"))
-    cluster.run("kubectl delete pod -n shop monday tuesday && keyhole service rm --force nightly && keyhole secret rm nightly")
+    run_with("bad", "tuesday")
+    # `status` sees a failure before the leader has recorded it.
+    cluster.run("kubectl wait -n shop job/nightly-tuesday --for condition=Failed")
+    cluster.run("kubectl delete job -n shop nightly-tuesday --cascade=foreground")
+    assert is_reported()
+    run_with("good", "wednesday")
+    run_with("bad", "thursday")
+    cluster.run("kubectl delete -n shop cronjob/nightly pod/monday")
+    until("the warning to go", lambda: not is_reported())
+    cluster.run("keyhole service rm --force nightly && keyhole secret rm nightly")

@@ -12,6 +12,8 @@ use super::json::{controller, items};
 use super::{ApiError, KubernetesApi};
 
 const KINDS: [&str; 4] = ["Deployment", "ReplicaSet", "StatefulSet", "DaemonSet"];
+const JOB: &str = "batch/v1/Job";
+const CRON_JOB: &str = "batch/v1/CronJob";
 const MAX_NAME_BYTES: usize = 253;
 /// The chart's admission policy has this name, too.
 const ANNOTATION: &str = "keyhole/rollout";
@@ -39,6 +41,11 @@ impl KubernetesApi {
             let Some(set) = self.read(path(direct)).await? else { return Ok(None) };
             owner = controller(&set).unwrap_or(owner);
         }
+        if direct.kind == JOB
+            && let Some(job) = self.read(path(direct)).await?
+        {
+            owner = controller(&job).filter(|above| above.kind == CRON_JOB).unwrap_or(owner);
+        }
         Ok(path(&owner).is_some().then_some(owner))
     }
 
@@ -59,10 +66,6 @@ impl KubernetesApi {
             _ => [&spec["replicas"], &status["readyReplicas"]],
         };
         let [wanted, ready] = counts.map(|count| count.as_u64().unwrap_or(0));
-        let uses_service = items(&spec["template"]["spec"]["volumes"])
-            .filter(|volume| volume["csi"]["driver"] == KUBERNETES_NAME)
-            .filter_map(|volume| volume["csi"]["volumeAttributes"]["service"].as_str())
-            .any(|name| name.replace("$(NAMESPACE)", &id.namespace) == service.name.as_str());
         let could_roll = id.kind == "Deployment"
             && wanted == 1
             && service.spec.on_rotate() == Some(OnRotate::Restart);
@@ -76,7 +79,9 @@ impl KubernetesApi {
             rolled_for: annotation.and_then(|index| index.parse().ok()).unwrap_or(0),
             wanted: wanted.try_into().unwrap_or(usize::MAX),
             unobserved: 0,
-            is_ready_without_service: !uses_service && ready >= wanted,
+            is_scheduled: id.kind == CRON_JOB
+                && uses_service(&spec["jobTemplate"]["spec"], id, service),
+            is_ready_without_service: !uses_service(spec, id, service) && ready >= wanted,
         }))
     }
 
@@ -131,9 +136,22 @@ impl KubernetesApi {
     }
 }
 
+/// Whether the pod template in `spec` has a volume of the service.
+fn uses_service(spec: &Value, id: &OwnerRef, service: &Service) -> bool {
+    items(&spec["template"]["spec"]["volumes"])
+        .filter(|volume| volume["csi"]["driver"] == KUBERNETES_NAME)
+        .filter_map(|volume| volume["csi"]["volumeAttributes"]["service"].as_str())
+        .any(|name| name.replace("$(NAMESPACE)", &id.namespace) == service.name.as_str())
+}
+
 fn path(OwnerRef { kind, namespace, name }: &OwnerRef) -> Option<String> {
-    (KINDS.contains(&kind.as_str()) && is_name(name))
-        .then(|| format!("/apis/apps/v1/namespaces/{namespace}/{}s/{name}", kind.to_lowercase()))
+    let (api, kind) = match kind.as_str() {
+        JOB | CRON_JOB => kind.rsplit_once('/')?,
+        kind if KINDS.contains(&kind) => ("apps/v1", kind),
+        _ => return None,
+    };
+    is_name(name)
+        .then(|| format!("/apis/{api}/namespaces/{namespace}/{}s/{name}", kind.to_lowercase()))
 }
 
 fn is_name(name: &str) -> bool {

@@ -34,6 +34,7 @@ impl OwnerSearch {
             awaited: rollout
                 .progress
                 .awaited()
+                .chain(rollout.progress.failure.iter().map(|failure| &failure.finding.replica))
                 .filter_map(|pod| pod.owner.as_deref().cloned())
                 .collect(),
             unobserved: unobserved.map(|task| task.id).collect(),

@@ -4,8 +4,8 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use futures::stream::{self, StreamExt, TryStreamExt};
 use keyhole_domain::{OnRotate, Pod, TaskId, Timestamp};
-use keyhole_evidence::rollout::{ExitStatus, Health, Observation, Replica};
-use keyhole_state::Platform;
+use keyhole_evidence::rollout::{Exit, ExitStatus, Health, Observation, Replica};
+use keyhole_state::{Platform, Rollout};
 
 use super::owners::OwnerSearch;
 use super::{ObservedRollout, sanitize};
@@ -28,6 +28,7 @@ pub(super) async fn add_statuses(
         .as_ref()
         .ok_or_else(|| "this manager does not run in Kubernetes".to_owned());
     for ObservedRollout { rollout, observation, .. } in rollouts {
+        let success = last_job_success(rollout, observation);
         let (pods, ended, evicts) = manager.view(by, |state| {
             let spec = state.services().get(&rollout.service).map(|service| &service.spec);
             // A job's task ends with its run, but Kubernetes keeps the pod.
@@ -79,7 +80,22 @@ pub(super) async fn add_statuses(
                 replica.detail = Some(reason.clone());
             }
         }
+        if let Some(success) = success
+            && observation.exits.iter().all(|exit| exit.id.task != success.id.task)
+        {
+            observation.exits.push(success);
+        }
     }
+}
+
+/// The run that clears a job's failure, even if Kubernetes has deleted its pod at once.
+fn last_job_success(rollout: &Rollout, observation: &Observation) -> Option<Exit> {
+    let failed = &rollout.progress.failure.as_ref()?.finding.replica;
+    let (Platform::Job, Some(owner)) = (failed.platform, &failed.owner) else { return None };
+    // Only its name tells to which CronJob a deleted pod has belonged.
+    let prefix = format!("{}/{}-", owner.namespace, owner.name);
+    let own = observation.exits.iter().filter(|exit| exit.id.name.starts_with(&prefix));
+    own.max_by_key(|exit| exit.at).filter(|last| last.status == ExitStatus::Code(0)).cloned()
 }
 
 async fn add_pod_statuses(

@@ -27,6 +27,8 @@ rules:
   # How many pods a workload wants, and whether two of them can have its volumes.
   - {apiGroups: [apps], resources: [deployments, replicasets, statefulsets, daemonsets], verbs: [get]}
   - {apiGroups: [""], resources: [persistentvolumeclaims], verbs: [get]}
+  # Whether a failed job will run again, after Kubernetes has deleted its pod.
+  - {apiGroups: [batch], resources: [jobs, cronjobs], verbs: [get]}
 ---
 apiVersion: rbac.authorization.k8s.io/v1
 kind: ClusterRoleBinding

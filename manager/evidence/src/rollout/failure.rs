@@ -49,6 +49,39 @@ impl<'a> Judge<'a> {
         self.occupants(failure.lost.iter().map(|lost| (lost, failure.since)))
     }
 
+    /// Every replica that is down. One in a restart loop may be starting, or may even look healthy.
+    pub(super) fn down_replicas<'p>(self, progress: &'p RolloutProgress) -> Vec<&'p ReplicaRef>
+    where
+        'a: 'p,
+    {
+        let mut down = Vec::new();
+        if let Some(failure) = &progress.failure {
+            for (lost, occupant) in failure.lost.iter().zip(self.occupants_of_lost(failure)) {
+                match occupant.replica() {
+                    Some(replica) if self.unproven(replica).is_none() => {}
+                    Some(replica) => down.push(&replica.id),
+                    None => down.push(lost),
+                }
+            }
+        }
+        for replica in &self.observed.replicas {
+            if self.health(replica) == Health::Unhealthy || self.is_unhealthy_with_change(replica) {
+                down.push(&replica.id);
+            }
+        }
+        // A unit whose probe fails exits with 0, which counts as a fault only from the third time on.
+        let unit_exits =
+            self.observed.exits.iter().filter(|exit| exit.id.platform == Platform::Unit);
+        down.extend(
+            unit_exits
+                .filter(|exit| exit.can_start && self.suspect(exit).is_some())
+                .map(|exit| &exit.id),
+        );
+        down.sort_by_key(|slot| (slot.node, &slot.name));
+        down.dedup_by(|one, other| one.is_same_slot(other));
+        down
+    }
+
     /// A change has not caused a crash loop that was under way in the minute before it.
     fn was_crashing_before(self, fault: &Fault<'_>) -> bool {
         let slot = &fault.finding.replica;

@@ -44,6 +44,8 @@ pub struct Owner {
     pub unobserved: usize,
     /// Whether all its pods are ready, and its template has no volume of this service.
     pub is_ready_without_service: bool,
+    /// Whether it is a CronJob whose next run will use the service.
+    pub is_scheduled: bool,
     pub replacement: Replacement,
     /// The log index of the last change for which Keyhole has let it roll.
     pub rolled_for: u64,

@@ -393,20 +393,7 @@ impl<'a> Report<'a> {
 
     /// Describes a cause, and lists the other replicas that are down.
     fn describe_failure(&self, cause: &Finding) -> String {
-        let judge = self.judge;
-        let mut down = Vec::new();
-        if let Some(failure) = &self.assessment.progress.failure {
-            let lost = failure.lost.iter().zip(judge.occupants_of_lost(failure));
-            down.extend(
-                lost.filter(|(_, occupant)| occupant.replica().is_none()).map(|(slot, _)| slot),
-            );
-        }
-        let unhealthy = judge
-            .observed
-            .replicas
-            .iter()
-            .filter(|replica| judge.health(replica) == Health::Unhealthy);
-        down.extend(unhealthy.map(|replica| &replica.id));
+        let down = self.judge.down_replicas(&self.assessment.progress);
         match self.list(down.into_iter().filter(|slot| !slot.is_same_slot(&cause.replica))) {
             Some(list) => format!("{}; also down: {list}", self.describe(cause)),
             None => self.describe(cause),

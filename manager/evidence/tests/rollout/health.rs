@@ -118,3 +118,18 @@ fn a_crash_of_another_replica_does_not_count_against_a_canary() {
     world.stop(1, ExitStatus::Code(1));
     assert_eq!(world.problems(), []);
 }
+
+#[test]
+fn replicas_in_a_restart_loop_are_listed_in_every_round() {
+    let mut world = World::new(Platform::Unit, "reload");
+    world.has_restart_policy = true;
+    world.rotate(Value::ExitsAfter(4));
+    world.wait(10);
+    (0..3).for_each(|number| world.restart(number));
+    world.wait(5);
+    for _ in 0..10 {
+        world.wait(1);
+        let text = world.problem(ProblemKind::TasksFailing).unwrap().text;
+        assert!(["host1", "host2", "host3"].iter().all(|host| text.contains(host)), "{text}");
+    }
+}

@@ -54,7 +54,8 @@ pub(super) fn final_report(exit: &Exit) -> Option<v1::ExitReport> {
 
 /// Adds what has become of a workload since its last exit.
 fn add_current_state(report: &mut v1::ExitReport, exit: &mut Exit, state: &WorkloadState) {
-    report.can_start = !report.is_stopped && state.down_reason().is_some();
+    report.can_start =
+        !report.is_stopped && state.down_reason().is_some() && !state.needs_no_start();
     match state {
         WorkloadState::Removed => {
             report.is_removed = true;

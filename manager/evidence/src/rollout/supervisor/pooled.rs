@@ -43,7 +43,14 @@ impl Supervisor for Pooled<'_> {
     fn is_removed(&self, slot: &ReplicaRef) -> bool {
         let Judge { service, observed, .. } = self.0;
         // The exits of a deleted pod are left out.
-        !service.spec.pods.is_empty() && observed.last_exit(slot).is_none()
+        if service.spec.pods.is_empty() || observed.last_exit(slot).is_some() {
+            return false;
+        }
+        // Kubernetes deletes pods by itself, as it does those of a CronJob's older runs.
+        match observed.owner(slot) {
+            Some((_, owner)) => !owner.is_scheduled && !self.needs_successor(slot),
+            None => slot.owner.is_none(),
+        }
     }
 
     fn reorder(&self, step: &Step, occupant: Occupant<'_>) -> Option<Step> {
