@@ -97,6 +97,8 @@ pub struct Assessment {
 }
 
 /// The inputs of one assessment. Each module adds the methods for its question.
+///
+/// `rollout.progress` is what the previous poll has recorded. A parameter `progress` is this poll's draft.
 #[derive(Clone, Copy)]
 struct Judge<'a> {
     state: &'a State,
@@ -106,7 +108,7 @@ struct Judge<'a> {
     /// How long a replica must stay healthy.
     monitor: Duration,
     /// Whether a replica may have yet to be signalled or reloaded.
-    is_notifying: bool,
+    are_notifications_due: bool,
 }
 
 /// Assesses a service's health and advances its rollout by one step.
@@ -164,14 +166,14 @@ impl<'a> Judge<'a> {
             rollout,
             observed,
             monitor: Duration::ZERO,
-            is_notifying: false,
+            are_notifications_due: false,
         };
         if spec.on_rotate().is_some() && !spec.restarts() {
             let mut running = state.tasks_of_service(service.id).running();
-            judge.is_notifying = judge.pending().next().is_some()
+            judge.are_notifications_due = judge.pending().next().is_some()
                 || running.any(|task| !observed.has_answered(task.node));
         }
-        judge.monitor = spec.update.monitor(spec.restarts() || judge.is_notifying);
+        judge.monitor = spec.update.monitor(spec.restarts() || judge.are_notifications_due);
         judge
     }
 
@@ -182,19 +184,20 @@ impl<'a> Judge<'a> {
         }
         let fatal: Vec<_> = faults.iter().filter(|fault| self.is_fatal(fault)).collect();
         let batch = self.advance_batch(&fatal, progress);
-        let events = [batch.obstacles, self.other_obstacles(progress)].concat();
+        let obstacles = [batch.obstacles, self.other_obstacles(progress)].concat();
 
-        let broken = events.iter().find(|event| matches!(event, Event::Broken(_)));
+        let broken = obstacles.iter().find(|event| matches!(event, Event::Broken(_)));
         let cause = fatal.first().map(|fault| &fault.finding).or(broken.and_then(Event::finding));
         self.update_pause(cause, progress);
+        // During a pause, these steps only keep their place: no order is carried out.
+        self.order_requeued(batch.requeued, progress);
         if let Some(pause) = &progress.pause {
             return Phase::Failed(pause.clone());
         }
-        self.order_again(batch.requeued, progress);
-        self.order_next(events.is_empty(), progress);
+        self.order_next(obstacles.is_empty(), progress);
         match cause {
             Some(cause) => Phase::Failed(cause.clone()),
-            None => self.phase_without_failure(&events, progress),
+            None => self.phase_without_failure(&obstacles, progress),
         }
     }
 
@@ -254,6 +257,11 @@ impl<'a> Judge<'a> {
                 || !self.state.supports_rollouts(task.node)
         });
         (self.observed.offline.len() + waiting.count()).try_into().unwrap_or(u32::MAX)
+    }
+
+    /// A step that waits longer than this is late.
+    fn late_after(self) -> Duration {
+        PROGRESS_TIMEOUT.saturating_add(self.monitor)
     }
 
     fn is_canary(self, task: TaskId) -> bool {

@@ -198,7 +198,7 @@ pub struct ServiceFailure {
     pub finding: Finding,
     /// The replicas that have to run again before the service counts as healthy.
     pub lost: Vec<ReplicaRef>,
-    /// As in [`Step`], for the successors of `lost`.
+    /// The log index of the first change that failed. The successors of `lost` were claimed after it.
     pub since: u64,
 }
 
@@ -261,6 +261,19 @@ impl Rollout {
             .iter()
             .filter(|step| step.change == self.change.revision.index)
             .map(|step| &step.replica)
+    }
+}
+
+impl Step {
+    /// Whether the leader asks Kubernetes to replace the pod. Nodes carry out all other steps.
+    pub fn is_eviction(&self) -> bool {
+        self.replica.platform == Platform::Pod
+    }
+
+    /// Lets the node signal the pod's containers instead, which its kubelet then starts again.
+    pub fn restarting_in_place(mut self) -> Self {
+        self.replica.platform = Platform::Supervised;
+        self
     }
 }
 

@@ -3,7 +3,7 @@
 //! Invariant: a batch completes as a whole, because successors without a stable name are interchangeable.
 
 use keyhole_domain::min_level;
-use keyhole_state::{FindingKind, Platform, ReplicaRef, RolloutProgress, Step, StepState};
+use keyhole_state::{FindingKind, ReplicaRef, RolloutProgress, Step, StepState};
 
 use super::blame::Fault;
 use super::step::{Event, Transition, transition};
@@ -32,12 +32,12 @@ impl<'a> Judge<'a> {
             return outcome;
         }
         let mut steps = std::mem::take(&mut progress.steps);
-        self.reorder(&mut steps);
+        self.replace_useless_orders(&mut steps);
         for (step, occupant) in steps.iter().zip(self.occupants_of_steps(&steps)) {
             let event = self.event(step, occupant, fatal);
             match transition(self.recorded_state(step), &event) {
                 Transition::To(state) => {
-                    let updated = self.updated_order(step, occupant, &event);
+                    let updated = self.carry_over(step, occupant, &event);
                     progress.steps.push(Step { state: self.storable(state), ..updated });
                     if state != StepState::Proven {
                         outcome.obstacles.push(event);
@@ -55,29 +55,34 @@ impl<'a> Judge<'a> {
     }
 
     /// Lets the platforms replace the orders that cannot bring the latest change.
-    fn reorder(self, steps: &mut [Step]) {
+    fn replace_useless_orders(self, steps: &mut [Step]) {
         let occupants = self.occupants_of_steps(steps);
         for (step, occupant) in steps.iter_mut().zip(occupants) {
             if !self.awaits_first_reports(step)
-                && let Some(new) = self.supervisor(&step.replica).reorder(step, occupant)
+                && let Some(new) = self.supervisor(&step.replica).better_order(step, occupant)
             {
                 *step = new;
             }
         }
     }
 
-    /// A step outlives a new change, so that a second bad value hits the same replica. Its order is then
-    /// given again for that change.
-    fn updated_order(self, step: &Step, occupant: Occupant<'_>, event: &Event) -> Step {
-        match (event, occupant) {
-            (Event::Silent(_), _) => step.clone(),
-            (Event::Broken(cause), _) if cause.kind == FindingKind::RestartFailed => {
+    /// What is recorded of a step that stays in the batch.
+    fn carry_over(self, step: &Step, occupant: Occupant<'_>, event: &Event) -> Step {
+        match event {
+            Event::Silent(_) => step.clone(),
+            // An order that has failed can be withdrawn later.
+            Event::Broken(cause) if cause.kind == FindingKind::RestartFailed => {
                 Step { refusal: cause.detail.clone(), ..step.clone() }
             }
-            _ if !self.is_for_earlier_change(step) => step.clone(),
-            (_, Occupant::Original(replica)) if self.needs_update(replica) => {
-                self.order_for(replica)
-            }
+            _ if self.is_for_earlier_change(step) => self.repeat_for_latest_change(step, occupant),
+            _ => step.clone(),
+        }
+    }
+
+    /// A step outlives a new change, so that a second bad value hits the same replica.
+    fn repeat_for_latest_change(self, step: &Step, occupant: Occupant<'_>) -> Step {
+        match occupant {
+            Occupant::Original(replica) if self.needs_update(replica) => self.order_for(replica),
             _ => Step { change: self.rollout.change.revision.index, refusal: None, ..step.clone() },
         }
     }
@@ -89,20 +94,21 @@ impl<'a> Judge<'a> {
     }
 
     pub(super) fn order_for_run(self, run: &ReplicaRef) -> Step {
-        let mut replica = run.clone();
-        // A canary pod restarts in place, because its replacement would get the current version.
-        if replica.platform == Platform::Pod && self.is_canary(replica.task) {
-            replica.platform = Platform::Supervised;
-        }
         // A report may be seconds old. If the run has ended meanwhile, its successor may exist already.
         let ended = self.state.running_or_ended_task(&run.task).filter(|task| task.end.is_some());
-        Step {
-            replica,
+        let step = Step {
+            replica: run.clone(),
             state: self.storable(StepState::Ordered),
             since: ended.map_or(self.state.index(), |task| task.claimed_index),
             change: self.rollout.change.revision.index,
             refusal: None,
             first_read_millis: None,
+        };
+        // The replacement of a canary pod would get the current version.
+        if step.is_eviction() && self.is_canary(run.task) {
+            step.restarting_in_place()
+        } else {
+            step
         }
     }
 

@@ -40,7 +40,7 @@ impl<'a> Judge<'a> {
         if fault.change.revision != self.rollout.change.revision {
             return false;
         }
-        // Without restarts, this is how the service takes every change.
+        // A running program has taken the change and broken. The others would take it in the same way.
         if fault.is_in_place && !self.service.spec.restarts() {
             return true;
         }
@@ -198,7 +198,7 @@ impl<'a> Judge<'a> {
         }
         let at = replica.health_since;
         let follows_change = at >= change.at && at.since(replica.receipt.at) <= WATCH_PERIOD;
-        if self.health(replica) != Health::Unhealthy || !follows_change {
+        if self.effective_health(replica) != Health::Unhealthy || !follows_change {
             return None;
         }
         let finding = finding(&replica.id, FindingKind::Unhealthy, replica.detail.clone());

@@ -3,6 +3,15 @@
 //! A canary is a step whose monitor period is the soak time. It differs in one respect: where a rollout would
 //! go on without a read, a canary needs a process that has held the version for all that time.
 //!
+//! A command waits for the verdict, so each wait ends after one of the step's periods:
+//!
+//! | It waits for | Until | In |
+//! |---|---|---|
+//! | the order, a successor, a survey or good health | the step is late | `await_step` |
+//! | a read | the step's read timeout | `judge_unread` |
+//! | a lasting reader, or a node that lists the readers | the read timeout, monitor and grace periods | `await_evidence` |
+//! | old processes to exit | the monitor and grace periods | `judge_reader` |
+//!
 //! Invariant: the judge keeps no state, so any manager can answer the next request.
 
 mod reads;
@@ -15,7 +24,7 @@ use keyhole_state::{CanaryTask, CanaryVersion, FindingKind, ScopedState, Secret,
 use self::CanaryVerdict::{Failed, Passed, Pending};
 use self::reads::CanaryReads;
 use super::step::{Transition, transition};
-use super::{GRACE_PERIOD, Judge, PROGRESS_TIMEOUT, Phase, Replica, Report};
+use super::{GRACE_PERIOD, Judge, Phase, Replica, Report};
 use crate::{Process, Reader, Reports};
 
 #[derive(Debug, PartialEq, Eq)]
@@ -227,7 +236,7 @@ impl CanaryStep<'_> {
 
     /// Waits until the step is late.
     fn await_step(&self, awaited: String) -> CanaryVerdict {
-        if self.request.waited.saturating_sub(self.judge.monitor) > PROGRESS_TIMEOUT {
+        if self.request.waited > self.judge.late_after() {
             Failed(format!("the canary is late: {awaited}"))
         } else {
             Pending(awaited)
@@ -244,7 +253,8 @@ impl CanaryStep<'_> {
         }
     }
 
-    /// The time since the replica has started or received the version, or else since the command began.
+    /// How long the replica has had the version: since its read, or else its notification or start. The
+    /// command's own time is the upper limit, because those may be from before the canary.
     fn elapsed(&self, replica: Option<&Replica>) -> Duration {
         let Some(replica) = replica else { return self.request.waited };
         let began = if replica.has_read {

@@ -65,7 +65,9 @@ impl<'a> Judge<'a> {
             }
         }
         for replica in &self.observed.replicas {
-            if self.health(replica) == Health::Unhealthy || self.is_unhealthy_with_change(replica) {
+            if self.effective_health(replica) == Health::Unhealthy
+                || self.is_unhealthy_with_change(replica)
+            {
                 down.push(&replica.id);
             }
         }
@@ -128,7 +130,8 @@ impl<'a> Judge<'a> {
             return !self.is_inside_unit(fault);
         }
         // Each round of a crash loop has a new name, so only a run from before the failure counts.
-        fault.is_in_place && fault.change.revision.index == failure.since
+        let is_first_failed_change = fault.change.revision.index == failure.since;
+        is_first_failed_change && fault.is_in_place
     }
 
     fn has_to_return(self, lost: &ReplicaRef) -> bool {
@@ -193,13 +196,14 @@ impl<'a> Judge<'a> {
                 return self.is_steady(replica);
             }
             // A replica that was unhealthy before the change is no part of this failure.
-            self.health(replica) == Health::Healthy || replica.health_since < failure.change.at
+            self.effective_health(replica) == Health::Healthy
+                || replica.health_since < failure.change.at
         });
         is_batch_running && are_lost_steady && are_others_well
     }
 
     fn is_steady(self, replica: &Replica) -> bool {
-        self.health(replica) == Health::Healthy
+        self.effective_health(replica) == Health::Healthy
             && replica.observed_at.since(replica.health_since) >= RECOVERY_PERIOD
     }
 }

@@ -2,10 +2,15 @@
 //!
 //! Invariant: a change is watched once, from the first run with it. Later runs begin no new watch.
 
+use std::time::Duration;
+
 use keyhole_domain::ValueKey;
 use keyhole_state::{RolloutChange, RolloutProgress};
 
-use super::{Exit, ExitStatus, Judge, RECOVERY_PERIOD, Replica};
+use super::{Exit, ExitStatus, Judge, Replica};
+
+/// Recording a first run costs a write to Raft. In a series of rotations, only the last needs it.
+const RECORDING_DELAY: Duration = Duration::from_secs(60);
 
 impl Replica {
     pub(super) fn runs_with_change(&self) -> bool {
@@ -14,11 +19,10 @@ impl Replica {
 }
 
 impl<'a> Judge<'a> {
-    /// Lets the watch begin again with the service's first run.
+    /// Records the service's first run with the change, from which the watch period counts.
     pub(super) fn track_first_run(self, progress: &mut RolloutProgress) {
         let change = &self.rollout.change;
-        // There is no hurry, and a series of rotations should not cause a second write for each.
-        if progress.has_run || self.observed.now.since(change.at) < RECOVERY_PERIOD {
+        if progress.has_run || self.observed.now.since(change.at) < RECORDING_DELAY {
             return;
         }
         let running = self.observed.replicas.iter().filter(|replica| replica.runs_with_change());

@@ -12,8 +12,9 @@ impl<'a> Judge<'a> {
         replica.receipt.includes(&self.rollout.change) && !self.needs_update(replica)
     }
 
-    /// The platform's verdict, except that a crash loop and a start that takes too long are unhealthy.
-    pub(super) fn health(self, replica: &Replica) -> Health {
+    /// `replica.health` is what the platform reports. This also counts a crash loop of workers and a start
+    /// that takes too long as unhealthy.
+    pub(super) fn effective_health(self, replica: &Replica) -> Health {
         // After a reboot, a pod has been unready for longer than it has been starting.
         let since = replica.health_since.max(replica.started_at);
         match replica.health {
@@ -73,7 +74,7 @@ impl<'a> Judge<'a> {
             .rollout
             .changes()
             .filter(|change| receipt.began_before(change) && receipt.includes(change));
-        self.health(replica) == Health::Unhealthy
+        self.effective_health(replica) == Health::Unhealthy
             && received_in_place.all(|change| replica.health_since < change.at)
     }
 

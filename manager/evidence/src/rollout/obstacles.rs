@@ -30,7 +30,12 @@ impl<'a> Judge<'a> {
 
         let are_restarts_due = self.service.spec.restarts() && self.pending().next().is_some();
         for replica in &self.observed.replicas {
-            if self.has_to_be_proven(replica, are_restarts_due, progress) {
+            let is_awaited = if self.has_change(replica) {
+                self.is_awaited_with_change(replica, progress)
+            } else {
+                are_restarts_due && self.may_be_out_of_service(replica, progress)
+            };
+            if is_awaited {
                 events.push(self.health_event(replica));
             }
         }
@@ -47,29 +52,26 @@ impl<'a> Judge<'a> {
         events
     }
 
-    fn has_to_be_proven(
-        self,
-        replica: &Replica,
-        are_restarts_due: bool,
-        progress: &RolloutProgress,
-    ) -> bool {
-        let is_ordered = || progress.steps.iter().any(|step| step.replica == replica.id);
-        match self.health(replica) {
-            Health::Healthy if !self.has_change(replica) => false,
-            // New replicas may start continuously, and must not block the rollout. But a server that starts
-            // soon may be the next round of a crash loop.
-            Health::Healthy if self.is_restartable(&replica.id) => {
-                replica.started_at.since(progress.active_at) <= GRACE_PERIOD
-            }
-            Health::Healthy => replica.started_at <= progress.active_at,
+    /// Whether the rollout waits for a replica to prove the change.
+    fn is_awaited_with_change(self, replica: &Replica, progress: &RolloutProgress) -> bool {
+        if self.effective_health(replica) != Health::Healthy {
+            return replica.id.platform != Platform::Job;
+        }
+        // New replicas may start continuously, so only the present ones count. But a server that starts
+        // just afterwards may be the next round of a crash loop.
+        let margin = if self.is_restartable(&replica.id) { GRACE_PERIOD } else { Duration::ZERO };
+        replica.started_at.since(progress.active_at) <= margin
+    }
+
+    /// Whether a replica without the change may not be serving, so that no other can be spared. One that
+    /// is known to be unhealthy is not awaited, because the change may be its cure.
+    fn may_be_out_of_service(self, replica: &Replica, progress: &RolloutProgress) -> bool {
+        match self.effective_health(replica) {
             _ if replica.id.platform == Platform::Job => false,
-            _ if self.has_change(replica) => true,
-            // The change may be its cure.
-            Health::Unhealthy => false,
-            // A unit has no health while it stops. Its step waits for that.
-            Health::Unknown if is_ordered() => false,
-            // It may not serve, so no other replica can be spared.
-            Health::Starting | Health::Unknown => are_restarts_due,
+            Health::Starting => true,
+            // A unit also has no health while its step stops it.
+            Health::Unknown => progress.steps.iter().all(|step| step.replica != replica.id),
+            Health::Healthy | Health::Unhealthy => false,
         }
     }
 
@@ -101,7 +103,7 @@ impl<'a> Judge<'a> {
             return false;
         }
         let mut since = progress.active_at;
-        let mut limit = PROGRESS_TIMEOUT.saturating_add(self.monitor);
+        let mut limit = self.late_after();
         if let Some(replica) = self.observed.running_in(&obstacle.replica) {
             since = since.max(replica.started_at);
             // It is going to fail instead, unless its health keeps changing.

@@ -8,11 +8,13 @@ use super::{Health, Judge, Replica};
 impl<'a> Judge<'a> {
     /// One of the replicas, if there are some and none of them serves.
     pub(super) fn outage(self) -> Option<&'a Replica> {
-        let is_out = |replica| matches!(self.health(replica), Health::Unhealthy | Health::Starting);
+        let is_out = |replica| {
+            matches!(self.effective_health(replica), Health::Unhealthy | Health::Starting)
+        };
         if self.servers().all(is_out) { self.servers().next() } else { None }
     }
 
-    fn servers(self) -> impl Iterator<Item = &'a Replica> {
+    pub(super) fn servers(self) -> impl Iterator<Item = &'a Replica> {
         self.observed.replicas.iter().filter(|replica| replica.id.platform != Platform::Job)
     }
 
@@ -34,7 +36,8 @@ impl<'a> Judge<'a> {
         if rollout.progress.down_before.contains(secret) {
             return true;
         }
-        // After a failed change, the next one inherits its previous version, which is not to blame.
+        // If version 2 fails and version 3 follows, both changes name version 1 as the previous one. The
+        // outage before version 3 is then the work of version 2, and says nothing about version 1.
         let is_inherited = rollout.earlier.last().is_some_and(|last| last.secrets.contains(secret));
         rollout.change.secrets.contains(secret) && !is_inherited && self.outage_predates_change()
     }

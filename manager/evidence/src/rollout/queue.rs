@@ -66,12 +66,16 @@ impl<'a> Judge<'a> {
 
     /// Gives new steps to the replicas that have just had one, so that a second bad value hits no others.
     /// The batch may have been larger than it may be now, as after `rotate --now`.
-    pub(super) fn order_again(self, mut requeued: Vec<&Replica>, progress: &mut RolloutProgress) {
+    pub(super) fn order_requeued(
+        self,
+        mut requeued: Vec<&Replica>,
+        progress: &mut RolloutProgress,
+    ) {
         let spec = &self.service.spec;
         let size = if spec.restarts() { spec.update.batch_size() } else { 1 };
-        requeued.sort_by_key(|replica| self.health(replica) == Health::Healthy);
+        requeued.sort_by_key(|replica| self.effective_health(replica) == Health::Healthy);
         for replica in requeued {
-            let is_out = match self.health(replica) {
+            let is_out = match self.effective_health(replica) {
                 Health::Unhealthy => true,
                 // During a reload, it still serves.
                 Health::Starting | Health::Unknown => spec.restarts(),
@@ -101,6 +105,12 @@ impl<'a> Judge<'a> {
         }
     }
 
+    /// Unless the change is urgent, the first group that applies comes next:
+    ///
+    /// 1. All replicas that are down, even during a batch, because they have nothing to lose.
+    /// 2. A batch of unhealthy replicas that may still serve.
+    /// 3. A batch of healthy replicas, if all others are proven.
+    /// 4. A batch of replicas that are starting, because they may hang on their old version.
     fn next_restarts(
         self,
         mut queue: Vec<&'a Replica>,
@@ -111,22 +121,21 @@ impl<'a> Judge<'a> {
             queue.retain(|replica| replica.health != Health::Unknown);
             return queue;
         }
-        // Replicas that are down have nothing to lose, and never wait.
         let may_begin_batch = progress.steps.is_empty() && self.observed.unresponsive.is_empty();
         if !may_begin_batch || queue.iter().any(|replica| self.is_down(replica)) {
             queue.retain(|replica| self.is_down(replica));
             return queue;
         }
 
-        let next_health = if queue.iter().any(|replica| self.health(replica) == Health::Unhealthy) {
-            Health::Unhealthy
-        } else if are_all_proven {
-            Health::Healthy
-        } else {
-            // It may hang because of its old version.
-            Health::Starting
-        };
-        queue.retain(|replica| self.health(replica) == next_health);
+        let next_health =
+            if queue.iter().any(|replica| self.effective_health(replica) == Health::Unhealthy) {
+                Health::Unhealthy
+            } else if are_all_proven {
+                Health::Healthy
+            } else {
+                Health::Starting
+            };
+        queue.retain(|replica| self.effective_health(replica) == next_health);
         // After a bad value, the youngest replicas are the ones that have it.
         queue.sort_by_key(|replica| Reverse(replica.started_at));
         queue.truncate(self.service.spec.update.batch_size());
@@ -159,7 +168,7 @@ impl<'a> Judge<'a> {
             Reverse((
                 self.has_failed(&replica.id),
                 replica.id.platform != Platform::Job,
-                self.health(replica) == Health::Healthy,
+                self.effective_health(replica) == Health::Healthy,
                 replica.is_outdated,
                 replica.receipt.at,
             ))

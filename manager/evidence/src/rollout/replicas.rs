@@ -124,7 +124,7 @@ impl Judge<'_> {
     }
 
     fn running_state(self, replica: &Replica) -> ReplicaState {
-        match self.health(replica) {
+        match self.effective_health(replica) {
             Health::Unhealthy => return ReplicaState::Unhealthy,
             Health::Unknown => return ReplicaState::Unknown,
             Health::Starting => return ReplicaState::Starting,

@@ -10,7 +10,7 @@ use keyhole_state::{Finding, FindingKind, Step, StepState};
 
 use super::blame::Fault;
 use super::supervisor::Occupant;
-use super::{Exit, ExitStatus, Judge, PROGRESS_TIMEOUT, finding};
+use super::{Exit, ExitStatus, Judge, finding};
 
 /// What one poll shows about a step. A finding explains it to people.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -122,7 +122,7 @@ impl<'a> Judge<'a> {
     /// Whether an operator has given up a batch that was late.
     fn is_batch_abandoned(self) -> bool {
         let active_at = self.rollout.progress.active_at;
-        self.service.forced_at().is_some_and(|at| at.since(active_at) > PROGRESS_TIMEOUT)
+        self.service.forced_at().is_some_and(|at| at.since(active_at) > self.late_after())
     }
 
     /// The last exit in a step's slot, if it is of another run than the order's, and nobody asked for it.
@@ -150,6 +150,11 @@ impl<'a> Judge<'a> {
             let detail = "its node does not answer".to_owned();
             return Event::Silent(finding(slot, FindingKind::Missing, Some(detail)));
         }
-        self.unless_order_failed(step, Event::Waiting(finding(slot, FindingKind::Missing, None)))
+        let missing = finding(slot, FindingKind::Missing, None);
+        // A successor with another name may run on any node.
+        if !slot.has_stable_name() && !self.observed.unresponsive.is_empty() {
+            return Event::Silent(missing);
+        }
+        self.unless_order_failed(step, Event::Waiting(missing))
     }
 }

@@ -26,7 +26,7 @@ pub(super) trait Supervisor {
     fn is_removed(&self, slot: &ReplicaRef) -> bool;
 
     /// A new order for a step whose present one cannot bring the latest change.
-    fn reorder(&self, step: &Step, occupant: Occupant<'_>) -> Option<Step>;
+    fn better_order(&self, step: &Step, occupant: Occupant<'_>) -> Option<Step>;
 }
 
 /// What runs in a slot now.

@@ -151,7 +151,7 @@ impl<'a> Report<'a> {
 
     /// Whether tasks wait for their turn to be signalled or reloaded.
     pub fn is_notifying(&self) -> bool {
-        self.judge.is_notifying && self.assessment.outdated > 0
+        self.judge.are_notifications_due && self.assessment.outdated > 0
     }
 
     /// Notes about the tasks that the rollout skips.
@@ -325,7 +325,9 @@ impl<'a> Report<'a> {
 
     /// Whether no replica serves, and that is not just because they are starting.
     fn is_out(&self) -> bool {
-        self.judge.outage().is_some_and(|replica| self.judge.health(replica) == Health::Unhealthy)
+        let judge = self.judge;
+        judge.outage().is_some()
+            && judge.servers().any(|replica| judge.effective_health(replica) == Health::Unhealthy)
     }
 
     fn failure_problem(&self, failure: &ServiceFailure) -> Problem {
@@ -388,7 +390,7 @@ impl<'a> Report<'a> {
     /// The current health of a run, unless it has exited.
     fn health_of(&self, run: &ReplicaRef) -> Option<Health> {
         let replica = self.judge.replicas_of(run.task).find(|replica| replica.id.run == run.run)?;
-        Some(self.judge.health(replica))
+        Some(self.judge.effective_health(replica))
     }
 
     /// Describes a cause, and lists the other replicas that are down.

@@ -3,7 +3,7 @@
 //! Invariant: a program that was failing before the change is no evidence against the change.
 
 use keyhole_domain::Timestamp;
-use keyhole_state::{Finding, FindingKind, Platform, ReplicaRef};
+use keyhole_state::{Finding, FindingKind, Platform, ReplicaRef, Rollout};
 
 use super::blame::REPEATED_EXITS;
 use super::{Health, Judge, RECOVERY_PERIOD, Replica, WATCH_PERIOD, WorkerFailures, finding};
@@ -40,14 +40,21 @@ impl Judge<'_> {
             })
     }
 
-    /// Failures that began by this time are routine. Those of one bad value must not excuse the next one.
+    /// A program whose failures began by this time fails routinely, as a script's `grep` does.
+    ///
+    /// That is usually the time of the latest change. But if workers began to fail with version 2, and go on
+    /// failing with version 3, that is no routine. So the limit is the oldest change that may be bad.
     fn routine_until(self) -> Timestamp {
-        let rollout = self.rollout;
-        let failure = rollout.progress.failure.as_ref();
-        let first_suspect = rollout.earlier.iter().find(|change| {
-            rollout.change.at.since(change.at) < RECOVERY_PERIOD
-                || failure.is_some_and(|failure| failure.since <= change.revision.index)
+        let Rollout { change: latest, earlier, progress, .. } = self.rollout;
+        let oldest_suspect = earlier.iter().find(|change| {
+            let has_failed = progress
+                .failure
+                .as_ref()
+                .is_some_and(|failure| failure.since <= change.revision.index);
+            let was_replaced_before_its_verdict = latest.at.since(change.at) < RECOVERY_PERIOD;
+            has_failed || was_replaced_before_its_verdict
         });
-        first_suspect.unwrap_or(&rollout.change).at.max(rollout.progress.judged_until)
+        // Failures that an operator has dismissed are routine, too.
+        oldest_suspect.unwrap_or(latest).at.max(progress.judged_until)
     }
 }

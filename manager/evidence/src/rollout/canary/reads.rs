@@ -10,7 +10,9 @@ pub(super) struct CanaryReads<'a> {
     /// Whether the node has not answered for every file, so that an unlisted process may still run.
     pub(super) is_incomplete: bool,
     pub(super) has_read: bool,
+    /// The processes that have the canary version.
     readers: Vec<&'a Reader>,
+    /// The processes that have another version, which are the only ones in a report's `processes`.
     pub(super) outdated: Vec<&'a Process>,
 }
 

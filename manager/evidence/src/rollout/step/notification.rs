@@ -15,7 +15,7 @@ impl Judge<'_> {
         if let Some(replica) = occupant.replica().filter(|replica| self.needs_update(replica)) {
             return self.before_notification(step, replica);
         }
-        if !self.is_notifying && self.is_carried_out(step, occupant) {
+        if !self.are_notifications_due && !self.expects_successor(step, occupant) {
             return Event::Obsolete;
         }
         match occupant {
@@ -41,13 +41,14 @@ impl Judge<'_> {
         }
     }
 
-    /// Whether the run has got its notification, and nothing is going to start in its place.
-    fn is_carried_out(self, step: &Step, occupant: Occupant<'_>) -> bool {
+    fn expects_successor(self, step: &Step, occupant: Occupant<'_>) -> bool {
         let mut own_exits =
             self.observed.exits.iter().filter(|exit| step.replica.is_same_run(&exit.id));
         match own_exits.find(|exit| self.suspect(exit) == Some(&self.rollout.change)) {
-            Some(exit) => !exit.is_restarted,
-            None => matches!(occupant, Occupant::Original(_)),
+            // The notification has ended the run. Only a restart policy would replace it.
+            Some(exit) => exit.is_restarted,
+            // If the run is gone for another reason, this step starts the replica.
+            None => !matches!(occupant, Occupant::Original(_)),
         }
     }
 
@@ -74,7 +75,7 @@ impl Judge<'_> {
     fn is_worth_awaiting(self, step: &Step) -> bool {
         let slot = &step.replica;
         // Stopping the replica that has failed must not pass the value on.
-        if self.is_notifying && slot.has_stable_name() && self.has_failed(slot) {
+        if self.are_notifications_due && slot.has_stable_name() && self.has_failed(slot) {
             return !self.supervisor(slot).is_removed(slot);
         }
         if !self.observed.has_answered(slot.node) {

@@ -61,7 +61,7 @@ impl Judge<'_> {
             return self.unless_order_failed(step, self.health_event(successor));
         }
         if successor.is_outdated {
-            return Event::Waiting(finding(&successor.id, FindingKind::Unread, None));
+            return Event::Running(finding(&successor.id, FindingKind::Unread, None));
         }
         let timeout = self.read_timeout(step.first_read_millis.map(Duration::from_millis));
         if !successor.has_read && successor.observed_at.since(successor.started_at) < timeout {

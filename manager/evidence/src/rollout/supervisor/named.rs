@@ -28,7 +28,7 @@ impl Supervisor for Named<'_> {
 
     /// A node carries out an order only once. If a later run has died of older files, as from the offline
     /// cache, the next start needs an order for that run.
-    fn reorder(&self, step: &Step, _: Occupant<'_>) -> Option<Step> {
+    fn better_order(&self, step: &Step, _: Occupant<'_>) -> Option<Step> {
         let Self(judge) = self;
         let exit = judge.crash_with_older_files(step)?;
         exit.can_start.then(|| Step {
@@ -61,8 +61,11 @@ impl Named<'_> {
 }
 
 impl Judge<'_> {
-    /// Whether a container has come with the restart of a unit, and has crashed before its node could ask
-    /// who runs it. Only that unit has to come back.
+    /// Whether a crashed container belongs to a unit, as with `ExecStart=docker run`. Only that unit has
+    /// to come back.
+    ///
+    /// A node reports a running container as its unit, but a quick crash leaves no time to find the unit.
+    /// The sign is then that a unit was stopped before the container started, and the container never was.
     pub(in crate::rollout) fn is_inside_unit(self, fault: &Fault<'_>) -> bool {
         let container = &fault.finding.replica;
         if container.platform != Platform::Container || fault.is_in_place {

@@ -53,7 +53,7 @@ impl Supervisor for Pooled<'_> {
         }
     }
 
-    fn reorder(&self, step: &Step, occupant: Occupant<'_>) -> Option<Step> {
+    fn better_order(&self, step: &Step, occupant: Occupant<'_>) -> Option<Step> {
         let Self(judge) = self;
         if judge.is_for_earlier_change(step) {
             // A crashed pod holds no version, but its kubelet may wait five minutes to try the new one.
@@ -63,12 +63,7 @@ impl Supervisor for Pooled<'_> {
             return self.stuck_new_pod(step).or(crashed).map(|pod| judge.order_for(pod));
         }
         let Occupant::Original(pod) = occupant else { return None };
-        if step.replica.platform != Platform::Pod || self.can_evict(step, pod) {
-            return None;
-        }
-        let mut in_place = judge.order_for(pod);
-        in_place.replica.platform = Platform::Supervised;
-        Some(in_place)
+        self.is_eviction_hopeless(step, pod).then(|| judge.order_for(pod).restarting_in_place())
     }
 }
 
@@ -87,13 +82,14 @@ impl<'a> Pooled<'a> {
             .find(|pod| pod.health != Health::Healthy || judge.has_failed(&pod.id))
     }
 
-    /// Whether it is worth waiting for the eviction of a pod.
-    fn can_evict(&self, step: &Step, pod: &Replica) -> bool {
-        if self.0.observed.is_without_pod_rights && pod.id.platform == Platform::Supervised {
-            return false;
-        }
+    fn is_eviction_hopeless(&self, step: &Step, pod: &Replica) -> bool {
+        // A pod that the managers may no longer evict is reported as `Supervised`.
+        let is_forbidden =
+            self.0.observed.is_without_pod_rights && pod.id.platform == Platform::Supervised;
         // A budget also protects the pods that serve nobody, and would keep the repair from them.
-        step.refusal.is_none() || matches!(pod.health, Health::Healthy | Health::Unknown)
+        let is_protected_in_vain =
+            step.refusal.is_some() && matches!(pod.health, Health::Starting | Health::Unhealthy);
+        step.is_eviction() && (is_forbidden || is_protected_in_vain)
     }
 }
 
