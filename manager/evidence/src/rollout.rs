@@ -93,7 +93,7 @@ pub struct Assessment {
     /// How many replicas have been healthy with the change for the monitor period.
     pub healthy: usize,
     /// How many replicas have yet to be restarted or notified.
-    pub outdated: usize,
+    pub pending: usize,
 }
 
 /// The inputs of one assessment. Each module adds the methods for its question.
@@ -121,7 +121,7 @@ pub fn assess(
     let mut progress = rollout.progress.clone();
     if rollout.is_idle() {
         let phase = state.rollout_gap(service.id).map_or(Phase::Idle, Phase::Unknown);
-        return Assessment { progress, phase, is_finished: true, healthy: 0, outdated: 0 };
+        return Assessment { progress, phase, is_finished: true, healthy: 0, pending: 0 };
     }
 
     let judge = Judge::new(state, service, rollout, observed);
@@ -146,7 +146,7 @@ pub fn assess(
     Assessment {
         is_finished: is_settled && !progress.is_dormant,
         healthy: judge.proven().count(),
-        outdated: judge.pending().count(),
+        pending: judge.pending().count(),
         progress,
         phase,
     }
@@ -215,12 +215,13 @@ impl<'a> Judge<'a> {
     }
 
     fn phase_without_failure(self, obstacles: &[Event], progress: &RolloutProgress) -> Phase {
-        let worst = obstacles.iter().filter_map(Event::finding).min_by_key(|finding| finding.kind);
-        if let Some(obstacle) = worst.filter(|obstacle| self.is_late(obstacle, progress)) {
+        let mut findings: Vec<_> = obstacles.iter().filter_map(Event::finding).cloned().collect();
+        findings.sort_by_key(|finding| finding.kind);
+        if let Some(obstacle) = findings.iter().find(|obstacle| self.is_late(obstacle, progress)) {
             Phase::Late(obstacle.clone())
         } else if let Some(node) = self.observed.unresponsive.first() {
             Phase::Unanswered(*node)
-        } else if let Some(obstacle) = worst {
+        } else if let Some(obstacle) = findings.first() {
             Phase::Waiting(obstacle.clone())
         } else if let Some(new_step) = progress.steps.first() {
             Phase::Waiting(finding(&new_step.replica, FindingKind::Stopping, None))
@@ -241,7 +242,7 @@ impl<'a> Judge<'a> {
             progress.skipped > 0,
             !observed.unresponsive.is_empty(),
             observed.replicas.iter().any(|replica| self.is_canary(replica.id.task)),
-            self.outdated().next().is_some(),
+            self.needing_update().next().is_some(),
             self.outdated_one_shots().next().is_some(),
             observed.now.since(progress.active_at) <= WATCH_PERIOD.saturating_add(self.monitor),
         ];

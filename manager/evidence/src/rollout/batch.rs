@@ -70,7 +70,7 @@ impl<'a> Judge<'a> {
     fn carry_over(self, step: &Step, occupant: Occupant<'_>, event: &Event) -> Step {
         match event {
             Event::Silent(_) => step.clone(),
-            // An order that has failed can be withdrawn later.
+            // No node is busy with a failed order, so it counts as refused, and a rollback can withdraw it.
             Event::Broken(cause) if cause.kind == FindingKind::RestartFailed => {
                 Step { refusal: cause.detail.clone(), ..step.clone() }
             }

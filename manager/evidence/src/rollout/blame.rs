@@ -6,7 +6,9 @@
 use keyhole_domain::{OnRotate, TaskId, Timestamp, ValueKey};
 use keyhole_state::{ChangedSecret, Finding, FindingKind, Platform, RolloutChange};
 
-use super::{Exit, ExitStatus, Health, Judge, Receipt, Replica, WATCH_PERIOD, finding};
+use super::{
+    Exit, ExitStatus, GRACE_PERIOD, Health, Judge, Receipt, Replica, WATCH_PERIOD, finding,
+};
 
 /// This many exits count as a crash loop.
 pub(super) const REPEATED_EXITS: usize = 3;
@@ -73,23 +75,26 @@ impl<'a> Judge<'a> {
     }
 
     /// A receipt covers all files of a task. The run may have read only those that have not changed.
-    fn has_read(self, exit: &Exit, change: &RolloutChange) -> bool {
+    fn may_have_read(self, exit: &Exit, change: &RolloutChange) -> bool {
         let Some(values) = &exit.values else { return true };
         let mut changed =
             values.iter().filter(|value| self.rollout.secrets.contains(&value.secret));
         changed.any(|&ValueKey { secret, version }| {
-            let is_replaced =
+            let is_previous_version =
                 change.secrets.contains(&ChangedSecret { id: secret, previous: Some(version) });
-            // A node reports one version of each secret, so a pinned file can hide the new one.
-            let mut pins = self.service.live_grants().map(|grant| (grant.secret, grant.pinned));
-            !is_replaced || pins.any(|pin| pin == (secret, Some(version)))
+            // A node reports one version of each secret, so a pinned file can hide the read of the new one.
+            let is_pinned = self
+                .service
+                .live_grants()
+                .any(|grant| (grant.secret, grant.pinned) == (secret, Some(version)));
+            !is_previous_version || is_pinned
         })
     }
 
     /// The change that is to blame if this exit is a fault.
     pub(super) fn suspect(self, exit: &Exit) -> Option<&'a RolloutChange> {
         let mut received = self.received_changes(exit.id.task, exit.receipt);
-        let newest = received.find(|change| self.has_read(exit, change))?;
+        let newest = received.find(|change| self.may_have_read(exit, change))?;
         // A server may take half a minute to die of a bad value, even after a rollback has reached it.
         // Its next run has only the new files, and decides about them.
         match self.rollout.broken_by(&exit.id) {
@@ -197,7 +202,9 @@ impl<'a> Judge<'a> {
             return None;
         }
         let at = replica.health_since;
-        let follows_change = at >= change.at && at.since(replica.receipt.at) <= WATCH_PERIOD;
+        // A reload fails as of its beginning, which is a moment before its read.
+        let earliest = replica.receipt.at.saturating_sub(GRACE_PERIOD).max(change.at);
+        let follows_change = at >= earliest && at.since(replica.receipt.at) <= WATCH_PERIOD;
         if self.effective_health(replica) != Health::Unhealthy || !follows_change {
             return None;
         }

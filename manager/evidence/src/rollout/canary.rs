@@ -7,7 +7,7 @@
 //!
 //! | It waits for | Until | In |
 //! |---|---|---|
-//! | the order, a successor, a survey or good health | the step is late | `await_step` |
+//! | the order, a successor, a report or good health | the step is late | `await_step` |
 //! | a read | the step's read timeout | `judge_unread` |
 //! | a lasting reader, or a node that lists the readers | the read timeout, monitor and grace periods | `await_evidence` |
 //! | old processes to exit | the monitor and grace periods | `judge_reader` |
@@ -137,9 +137,10 @@ impl CanaryStep<'_> {
         }
     }
 
-    /// A busy node answers with its previous survey, which may be from before the read.
+    /// A busy node answers with its previous report on health, which may be from before the read.
     fn is_about_canary(&self, replica: &Replica) -> bool {
-        let is_after_read = replica.has_read || replica.observed_at >= self.judge.observed.now;
+        let is_made_for_this_poll = replica.observed_at >= self.judge.observed.now;
+        let is_after_read = replica.has_read || is_made_for_this_poll;
         is_after_read && replica.receipt.revision.index >= self.version.index
     }
 

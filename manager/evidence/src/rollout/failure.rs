@@ -129,7 +129,8 @@ impl<'a> Judge<'a> {
         if slot.has_stable_name() {
             return !self.is_inside_unit(fault);
         }
-        // Each round of a crash loop has a new name, so only a run from before the failure counts.
+        // Each round of a crash loop has a new name, and must not count as another replica. So only a run
+        // that was there before the first bad change is lost. A step waits for any successor of its own.
         let is_first_failed_change = fault.change.revision.index == failure.since;
         is_first_failed_change && fault.is_in_place
     }

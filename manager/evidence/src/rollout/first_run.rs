@@ -52,9 +52,9 @@ impl<'a> Judge<'a> {
     /// Keyhole does not restart them, because they may be migrations.
     pub(super) fn outdated_one_shots(self) -> impl Iterator<Item = &'a Exit> {
         let Self { state, service, rollout, .. } = self;
-        let is_wanted = service.spec.on_rotate().is_some()
-            && !rollout.change.is_canary
-            && rollout.progress.judged_until < rollout.change.at;
+        let is_dismissed = rollout.progress.judged_until >= rollout.change.at;
+        let is_wanted =
+            service.spec.on_rotate().is_some() && !rollout.change.is_canary && !is_dismissed;
         let is_old = move |value: &ValueKey| {
             rollout.secrets.contains(&value.secret) && !state.is_granted_version(service, *value)
         };

@@ -74,8 +74,8 @@ impl<'a> Judge<'a> {
             .rollout
             .changes()
             .filter(|change| receipt.began_before(change) && receipt.includes(change));
-        self.effective_health(replica) == Health::Unhealthy
-            && received_in_place.all(|change| replica.health_since < change.at)
+        let may_only_check_fail = received_in_place.any(|change| replica.health_since >= change.at);
+        self.effective_health(replica) == Health::Unhealthy && !may_only_check_fail
     }
 
     /// How long to wait for a read. A slow starter must meet a bad value before the next replica does,

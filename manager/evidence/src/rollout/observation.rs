@@ -15,13 +15,13 @@ const SIGNAL_CODE_BASE: i32 = 128;
 /// The result of one poll.
 #[derive(Debug, Clone, Default)]
 pub struct Observation {
-    /// When the nodes were polled.
+    /// When the poll began.
     pub now: Timestamp,
     /// The replicas that run.
     pub replicas: Vec<Replica>,
     /// The main processes that have exited within ten minutes of getting a version.
     pub exits: Vec<Exit>,
-    /// The restarts that have not led to a running replica.
+    /// The orders for the latest change that have not led to a running replica.
     pub failed_restarts: Vec<FailedRestart>,
     /// Since when each program has been failing after its reads, on any node.
     pub failing_since: BTreeMap<String, Timestamp>,
@@ -116,6 +116,13 @@ pub enum Health {
 
 /// Which files a run has received. A revision of the cluster stands for the versions that all files had
 /// then. Unlike a time, it can be compared exactly with a change.
+///
+/// | What happens | `first` | `revision` | [`Replica::is_outdated`] | [`Replica::has_read`] |
+/// |---|---|---|---|---|
+/// | it starts and reads at revision 7 | 7 | 7 | no | yes |
+/// | a rotation makes revision 9 | 7 | 7 | yes | no |
+/// | it gets its signal | 7 | 9 | yes | no |
+/// | it reads again | 7 | 9 | no | yes |
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
 pub struct Receipt {
     /// The files with which the run began.

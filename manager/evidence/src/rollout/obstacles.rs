@@ -76,6 +76,7 @@ impl<'a> Judge<'a> {
     }
 
     fn still_lost(self, lost: &ReplicaRef, progress: &RolloutProgress) -> Event {
+        // Without `--on-rotate`, the only steps are those that start a crashed canary.
         let would_keyhole_start =
             self.service.spec.on_rotate().is_some() || !progress.steps.is_empty();
         let is_down = self.observed.last_exit(lost).is_some_and(|exit| exit.can_start);
@@ -92,7 +93,7 @@ impl<'a> Judge<'a> {
     /// A server that keeps an old version, because its node cannot notify it.
     pub(super) fn refused_notification(self) -> Option<Finding> {
         let replica = self
-            .outdated()
+            .needing_update()
             .find(|replica| replica.refusal.is_some() && replica.id.platform != Platform::Job)?;
         Some(finding(&replica.id, FindingKind::Refused, replica.refusal.clone()))
     }

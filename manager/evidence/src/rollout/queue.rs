@@ -31,13 +31,13 @@ impl<'a> Judge<'a> {
         }
     }
 
-    pub(super) fn outdated(self) -> impl Iterator<Item = &'a Replica> {
+    pub(super) fn needing_update(self) -> impl Iterator<Item = &'a Replica> {
         self.observed.replicas.iter().filter(move |replica| self.needs_update(replica))
     }
 
     /// The replicas that this rollout still has to restart or notify.
     pub(super) fn pending(self) -> impl Iterator<Item = &'a Replica> {
-        self.outdated().filter(move |replica| self.can_update(replica))
+        self.needing_update().filter(move |replica| self.can_update(replica))
     }
 
     /// Adds steps that start the units and containers which an earlier change has left down.
@@ -73,17 +73,20 @@ impl<'a> Judge<'a> {
     ) {
         let spec = &self.service.spec;
         let size = if spec.restarts() { spec.update.batch_size() } else { 1 };
-        requeued.sort_by_key(|replica| self.effective_health(replica) == Health::Healthy);
-        for replica in requeued {
-            let is_out = match self.effective_health(replica) {
+        let out_of_service =
+            requeued.extract_if(.., |replica| match self.effective_health(replica) {
                 Health::Unhealthy => true,
                 // During a reload, it still serves.
                 Health::Starting | Health::Unknown => spec.restarts(),
                 Health::Healthy => false,
-            };
-            if is_out || progress.steps.len() < size {
-                progress.steps.push(self.order_for(replica));
-            }
+            });
+        progress.steps.extend(out_of_service.map(|replica| self.order_for(replica)));
+        // Those that serve wait for all other steps, like any replica in the queue.
+        if progress.steps.is_empty() {
+            requeued.sort_by_key(|replica| replica.health == Health::Healthy);
+            progress
+                .steps
+                .extend(requeued.iter().take(size).map(|replica| self.order_for(replica)));
         }
     }
 

@@ -64,7 +64,8 @@ pub fn replica_statuses(
     if let Some(failure) = &progress.failure {
         for (lost, occupant) in failure.lost.iter().zip(judge.occupants_of_lost(failure)) {
             if occupant.replica().is_none() {
-                set_state(&mut statuses, lost, ReplicaState::Failed, None);
+                let detail = observed.last_exit(lost).map(|exit| exit.status.to_string());
+                set_state(&mut statuses, lost, ReplicaState::Failed, detail);
             }
         }
     }

@@ -82,7 +82,8 @@ impl<'a> Judge<'a> {
             .collect();
 
         // Oldest first, so that a short-lived command is not mistaken for a successor.
-        let mut others: Vec<&Replica> = by_name.into_values().flatten().collect();
+        let mut others: Vec<&Replica> =
+            by_name.values().filter_map(|reports| most_telling(reports)).collect();
         others.sort_by_key(|replica| replica.started_at);
         let occupants = slots.into_iter().map(|(slot, since, namesakes)| match namesakes {
             Some(namesakes) => occupant_among(slot, &namesakes),
@@ -107,8 +108,9 @@ impl<'a> Judge<'a> {
         if self.observed.has_answered(slot.node) {
             return Occupant::Successor(others.remove(position));
         }
-        // The original may still run on its silent node. But the candidate may have proven this slot's
-        // step already, and must not prove another.
+        // The original may still run on its silent node, so this slot has no successor. But it keeps the
+        // candidate to itself: if pods A and B are evicted, and C has proven the step of A before its node
+        // fell silent, then C must not prove the step of B, too.
         if self.has_change(others[position]) {
             others.remove(position);
         }
@@ -121,7 +123,10 @@ fn occupant_among<'a>(slot: &ReplicaRef, namesakes: &[&'a Replica]) -> Occupant<
     if let Some(original) = originals.max_by_key(|replica| replica.id.task == slot.task) {
         return Occupant::Original(original);
     }
-    let most_telling =
-        namesakes.iter().max_by_key(|replica| (replica.is_outdated, replica.has_read));
-    most_telling.map_or(Occupant::Nobody, |successor| Occupant::Successor(successor))
+    most_telling(namesakes).map_or(Occupant::Nobody, Occupant::Successor)
+}
+
+/// Of the reports on one container, that of the volume which it reads.
+fn most_telling<'a>(reports: &[&'a Replica]) -> Option<&'a Replica> {
+    reports.iter().copied().max_by_key(|replica| (replica.is_outdated, replica.has_read))
 }

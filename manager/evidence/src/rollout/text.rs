@@ -1,14 +1,14 @@
 //! Renders an assessment as text, mentioning only the secrets in the viewer's scope.
 
 mod advice;
+mod problems;
 
 use std::fmt;
 
 use keyhole_domain::{NodeId, Version, shell_quote};
-use keyhole_state::problems::{Problem, ProblemKind, Symptom};
 use keyhole_state::{
     Finding, FindingKind, OwnerRef, Platform, ReplicaRef, Rollout, RolloutChange, ScopedState,
-    Secret, Service, ServiceFailure, Task,
+    Secret, Service, Task,
 };
 
 use super::{
@@ -59,7 +59,7 @@ impl<'a> Report<'a> {
 
     /// The status of the latest change. `None` if no replica has received it.
     pub fn summary(&self) -> Option<String> {
-        let Assessment { phase, healthy, outdated, progress, .. } = &self.assessment;
+        let Assessment { phase, healthy, pending, progress, .. } = &self.assessment;
         let monitor = humantime::format_duration(self.judge.monitor);
         let observed = if self.unchecked().is_some() { "kept running" } else { "stayed healthy" };
         Some(match phase {
@@ -78,8 +78,8 @@ impl<'a> Report<'a> {
                     self.kept_versions()
                 )
             }
-            Phase::Waiting(obstacle) if self.judge.service.spec.restarts() || *outdated > 0 => {
-                format!("{healthy} updated, {outdated} outdated; {}", self.describe(obstacle))
+            Phase::Waiting(obstacle) if self.judge.service.spec.restarts() || *pending > 0 => {
+                format!("{healthy} updated, {pending} outdated; {}", self.describe(obstacle))
             }
             Phase::Failed(finding) => self.describe_failure(finding),
             Phase::Waiting(finding) => self.describe(finding),
@@ -126,21 +126,10 @@ impl<'a> Report<'a> {
         is_on_course && !self.is_out()
     }
 
-    /// What else `status` reports while a change has not reached all tasks.
-    fn symptoms(&self, change: &RolloutChange) -> Vec<Symptom> {
-        let Judge { state, service, .. } = self.judge;
-        let secrets = change.secrets.iter().flat_map(|changed| state.secret_and_inputs(changed.id));
-        secrets
-            .flat_map(|secret| {
-                [Symptom::Outdated(service.id, secret.id), Symptom::Unrevoked(secret.id)]
-            })
-            .collect()
-    }
-
     /// The outdated replicas that Keyhole cannot update, at least for now.
     fn left_out(&self) -> impl Iterator<Item = &'a Replica> {
         let judge = self.judge;
-        judge.outdated().filter(move |replica| {
+        judge.needing_update().filter(move |replica| {
             !judge.can_update(replica) || (judge.service.spec.restarts() && replica.stays_unknown())
         })
     }
@@ -151,7 +140,7 @@ impl<'a> Report<'a> {
 
     /// Whether tasks wait for their turn to be signalled or reloaded.
     pub fn is_notifying(&self) -> bool {
-        self.judge.are_notifications_due && self.assessment.outdated > 0
+        self.judge.are_notifications_due && self.assessment.pending > 0
     }
 
     /// Notes about the tasks that the rollout skips.
@@ -250,131 +239,11 @@ impl<'a> Report<'a> {
             .map(|unproven| (unproven.kind, self.describe(&unproven)))
     }
 
-    /// The lines for `keyhole status`.
-    pub fn problems(&self) -> Vec<Problem> {
-        let Judge { service, rollout, observed, .. } = self.judge;
-        let Assessment { progress, phase, .. } = &self.assessment;
-        let line = |kind, text: String, command| Problem {
-            at: rollout.change.at,
-            names: self
-                .secrets(&rollout.change)
-                .map(|(secret, _)| secret.name.to_string())
-                .collect(),
-            explains: self.symptoms(&rollout.change),
-            ..Problem::new(kind, service.name.as_str(), text, command)
-        };
-        let mut problems = Vec::new();
-        if let Some(failure) = &progress.failure {
-            problems.push(self.failure_problem(failure));
-        }
-        let summary = self.summary().unwrap_or_default();
-        if let (Some(cause), Phase::Failed(_)) = (&progress.pause, phase) {
-            let (purpose, command) = self.remedy(&rollout.change, cause);
-            let effect = match &progress.failure {
-                Some(failure) if failure.finding.replica == cause.replica => {
-                    format!("the rollout is paused{}", self.kept_versions())
-                }
-                _ => summary.clone(),
-            };
-            let problem = line(ProblemKind::Restart, format!("{summary}; {purpose}"), command);
-            problems.push(Problem { effect: Some(effect), ..problem });
-        } else if let Phase::Late(obstacle) = phase
-            && (!progress.steps.is_empty() || self.assessment.outdated > 0)
-        {
-            let (purpose, command) = self.remedy_for_wait(obstacle);
-            let problem = line(ProblemKind::Restart, format!("{summary}; {purpose}"), command);
-            problems.push(Problem { effect: Some(summary), ..problem });
-        } else if !progress.steps.is_empty() || (problems.is_empty() && self.is_out()) {
-            let command = match self.secrets(&rollout.change).next() {
-                Some((secret, _)) => format!("keyhole secret status --wait=read {}", secret.name),
-                None => self.ps_command(),
-            };
-            let is_progress = self.is_progressing();
-            let text = if is_progress { format!("in progress: {summary}") } else { summary };
-            let symptom = Some(Symptom::Unsettled(service.id));
-            let mut problem =
-                Problem { is_progress, symptom, ..line(ProblemKind::Rollout, text, command) };
-            problem.explains.retain(|symptom| matches!(symptom, Symptom::Outdated(..)));
-            problems.push(problem);
-        }
-        for exit in self.judge.outdated_one_shots().take(MAX_LISTED) {
-            let (text, command) = self.explain_one_shot(exit);
-            problems.push(line(ProblemKind::Restart, text, command));
-        }
-        if let Some(refused) = self.judge.refused_notification() {
-            let (purpose, command) = self.remedy(&rollout.change, &refused);
-            problems.push(line(
-                ProblemKind::Restart,
-                format!("{}; {purpose}", self.describe(&refused)),
-                command,
-            ));
-        } else if let Some(replica) =
-            self.left_out().find(|replica| replica.id.platform != Platform::Job)
-        {
-            problems.push(line(
-                ProblemKind::Restart,
-                self.explain_not_restarted(replica),
-                self.ps_command(),
-            ));
-        }
-        if observed.is_without_pod_rights && service.spec.restarts() {
-            problems.push(line(ProblemKind::Restart, NO_POD_RIGHTS.to_owned(), self.ps_command()));
-        }
-        problems
-    }
-
     /// Whether no replica serves, and that is not just because they are starting.
     fn is_out(&self) -> bool {
         let judge = self.judge;
         judge.outage().is_some()
             && judge.servers().any(|replica| judge.effective_health(replica) == Health::Unhealthy)
-    }
-
-    fn failure_problem(&self, failure: &ServiceFailure) -> Problem {
-        let ServiceFailure { change, finding, .. } = failure;
-        let names: Vec<String> =
-            self.secrets(change).map(|(secret, _)| secret.name.to_string()).collect();
-        let changed = match &names[..] {
-            [] => "a secret".to_owned(),
-            [first, ..] if names.len() > 5 => format!("{first} and {} more", names.len() - 1),
-            _ => names.join(", "),
-        };
-        let latest = &self.judge.rollout.change;
-        let is_replaced = latest.revision != change.revision
-            && change.secrets.iter().all(|old| latest.secrets.iter().any(|new| new.id == old.id));
-        let (purpose, command) = if is_replaced && finding.kind != FindingKind::UnhandledSignal {
-            let dismiss_command = self.dismiss_command();
-            let condition = match finding.kind {
-                FindingKind::FirstRunFailed => "you run it again and it succeeds",
-                _ if matches!(&self.assessment.phase, Phase::Waiting(step) | Phase::Late(step) if step.kind == FindingKind::Missing && step.replica.platform == Platform::Process) => {
-                    "you have started it again, and its tasks have been healthy for a minute"
-                }
-                _ => "its tasks have been healthy for a minute",
-            };
-            (
-                format!("this clears when {condition}, or with '{dismiss_command}'"),
-                self.ps_command(),
-            )
-        } else {
-            let (purpose, command) = self.remedy(change, finding);
-            (purpose.to_owned(), command)
-        };
-        let effect = format!("after {changed} changed, {}", self.describe_failure(finding));
-        let service = self.judge.service;
-        let mut explains = self.symptoms(change);
-        explains.push(Symptom::Unsettled(service.id));
-        let kind = if finding.kind == FindingKind::FirstRunFailed {
-            ProblemKind::JobFailed
-        } else {
-            ProblemKind::TasksFailing
-        };
-        Problem {
-            at: change.at,
-            names,
-            hostname: self.hostname(finding.replica.node),
-            explains,
-            ..Problem::with_purpose(kind, service.name.as_str(), &effect, &purpose, command)
-        }
     }
 
     fn secrets(

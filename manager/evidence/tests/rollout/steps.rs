@@ -122,3 +122,16 @@ fn a_pause_of_release_0_5_stays_only_if_something_has_failed() {
         assert_eq!(world.orders.len(), orders, "{kind:?}");
     }
 }
+
+#[test]
+fn a_new_change_restarts_no_healthy_replica_of_the_batch_while_another_is_down() {
+    let mut world = World::new(Platform::Unit, "restart");
+    world.update(|spec| spec.update.parallelism = Some(2));
+    world.rotate(Value::Good);
+    world.wait(5);
+    world.stop(FIRST, ExitStatus::Code(1));
+    world.wait(5);
+    world.rotate(Value::ExitsAfter(0));
+    world.wait(30);
+    assert_eq!(world.serving().len(), 2);
+}

@@ -1,29 +1,34 @@
 //! Recognises the events of a step that signals or reloads a replica. Such a step also starts a replica
 //! that an earlier change has left down.
 //!
-//! Invariant: a notified replica keeps its step only while others wait for its result, or until a restart
-//! policy has replaced it. Afterwards, it is watched like any replica that has the change.
+//! A notified replica keeps its step only while others wait for its result. Afterwards, it is watched like
+//! any replica that has the change.
 
 use keyhole_state::{FindingKind, Step};
 
 use super::Event;
 use crate::rollout::supervisor::Occupant;
-use crate::rollout::{ExitStatus, Judge, Replica, finding};
+use crate::rollout::{Exit, ExitStatus, Judge, Replica, finding};
 
-impl Judge<'_> {
+impl<'a> Judge<'a> {
     pub(super) fn notification_event(self, step: &Step, occupant: Occupant<'_>) -> Event {
         if let Some(replica) = occupant.replica().filter(|replica| self.needs_update(replica)) {
             return self.before_notification(step, replica);
         }
-        if !self.are_notifications_due && !self.expects_successor(step, occupant) {
-            return Event::Obsolete;
-        }
+        let do_others_wait = self.are_notifications_due;
         match occupant {
-            Occupant::Original(replica) => {
+            Occupant::Original(replica) if do_others_wait => {
                 self.unless_order_failed(step, self.after_notification(replica))
             }
+            // Its exit is reported a moment before it leaves the list of replicas.
+            Occupant::Original(_)
+                if self.exit_with_change(step).is_some_and(|exit| exit.is_restarted) =>
+            {
+                self.missing(step)
+            }
+            Occupant::Original(_) => Event::Obsolete,
             Occupant::Successor(successor) => self.successor_event(step, successor),
-            Occupant::Nobody if self.is_worth_awaiting(step) => self.missing(step),
+            Occupant::Nobody if self.waits_for_empty_slot(step) => self.missing(step),
             Occupant::Nobody => Event::Obsolete,
         }
     }
@@ -38,17 +43,6 @@ impl Judge<'_> {
                 step,
                 Event::Waiting(finding(&replica.id, FindingKind::Stopping, None)),
             )
-        }
-    }
-
-    fn expects_successor(self, step: &Step, occupant: Occupant<'_>) -> bool {
-        let mut own_exits =
-            self.observed.exits.iter().filter(|exit| step.replica.is_same_run(&exit.id));
-        match own_exits.find(|exit| self.suspect(exit) == Some(&self.rollout.change)) {
-            // The notification has ended the run. Only a restart policy would replace it.
-            Some(exit) => exit.is_restarted,
-            // If the run is gone for another reason, this step starts the replica.
-            None => !matches!(occupant, Occupant::Original(_)),
         }
     }
 
@@ -71,19 +65,42 @@ impl Judge<'_> {
         }
     }
 
-    /// Whether the rollout waits for an empty slot. Otherwise, another replica goes first.
-    fn is_worth_awaiting(self, step: &Step) -> bool {
+    /// The first row that applies decides:
+    ///
+    /// | Why the slot is empty | The step stays |
+    /// |---|---|
+    /// | it has failed, and others wait | until it is removed: a stop must not pass the value on |
+    /// | its node does not answer | until another replica has proven the change |
+    /// | it was stopped or removed, or nothing can start it | no: another replica goes first |
+    /// | it has exited with this change | if others wait, or a restart policy starts it |
+    /// | it has died of an earlier change | yes: this step starts it |
+    fn waits_for_empty_slot(self, step: &Step) -> bool {
         let slot = &step.replica;
-        // Stopping the replica that has failed must not pass the value on.
-        if self.are_notifications_due && slot.has_stable_name() && self.has_failed(slot) {
+        let do_others_wait = self.are_notifications_due;
+        if do_others_wait && slot.has_stable_name() && self.has_failed(slot) {
             return !self.supervisor(slot).is_removed(slot);
         }
         if !self.observed.has_answered(slot.node) {
             return !self.has_notification_succeeded();
         }
-        let last_exit = self.observed.last_exit(slot).filter(|exit| !exit.is_removed);
-        self.is_restartable(slot)
-            && last_exit.is_some_and(|exit| exit.status != ExitStatus::Stopped)
+        let is_stopped = self
+            .observed
+            .last_exit(slot)
+            .is_none_or(|exit| exit.is_removed || exit.status == ExitStatus::Stopped);
+        if is_stopped || !self.is_restartable(slot) {
+            return false;
+        }
+        match self.exit_with_change(step) {
+            Some(exit) => do_others_wait || exit.is_restarted,
+            None => true,
+        }
+    }
+
+    /// The exit of the notified run, if it had the latest change.
+    fn exit_with_change(self, step: &Step) -> Option<&'a Exit> {
+        let mut own_exits =
+            self.observed.exits.iter().filter(|exit| step.replica.is_same_run(&exit.id));
+        own_exits.find(|exit| self.suspect(exit) == Some(&self.rollout.change))
     }
 
     /// Whether a replica has taken the change without a restart, and has stayed healthy. A canary proves

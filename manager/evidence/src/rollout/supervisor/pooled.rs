@@ -42,7 +42,7 @@ impl Supervisor for Pooled<'_> {
 
     fn is_removed(&self, slot: &ReplicaRef) -> bool {
         let Judge { service, observed, .. } = self.0;
-        // The exits of a deleted pod are left out.
+        // Only the removal of a pod can be seen: the observation has its exits just as long as it exists.
         if service.spec.pods.is_empty() || observed.last_exit(slot).is_some() {
             return false;
         }
