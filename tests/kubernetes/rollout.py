@@ -122,7 +122,8 @@ class Seed:
 
 def rollouts(cluster: Cluster) -> None:
     is_soak = "KEYHOLE_SOAK" in os.environ
-    seeds = [int(os.environ["KEYHOLE_SEED"])] if "KEYHOLE_SEED" in os.environ else list(range(30 if is_soak else 3))
+    chosen = os.environ.get("KEYHOLE_SEED")
+    seeds = [int(seed) for seed in chosen.split(",")] if chosen else list(range(30 if is_soak else 3))
     faults = Faults(cluster)
 
     def passes(seed: int) -> bool:

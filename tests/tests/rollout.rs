@@ -273,7 +273,7 @@ fn addresses() -> String {
 
 fn run(platform: Platform) {
     let seeds: Vec<u64> = match std::env::var("KEYHOLE_SEED") {
-        Ok(seed) => vec![seed.parse().unwrap()],
+        Ok(seeds) => seeds.split(',').map(|seed| seed.parse().unwrap()).collect(),
         Err(_) => (0..if is_soak() { 30 } else { 1 }).collect(),
     };
     thread::scope(|scope| {
