@@ -52,6 +52,17 @@ pub struct FailureStreak {
 struct FailingPeriod {
     first_at: Timestamp,
     last_at: Timestamp,
+    /// Only workers that are being watched need this, and their watches are not saved either.
+    #[serde(skip)]
+    last_gap: Gap,
+}
+
+/// The time between the last failure with older files, and the first with those of `revision`.
+#[derive(Debug, Clone, Copy, Default)]
+struct Gap {
+    revision: (u64, u64),
+    from: Timestamp,
+    until: Timestamp,
 }
 
 /// The failures on one node.
@@ -66,42 +77,62 @@ pub struct WorkerFailures {
 impl WorkerFailures {
     /// Returns whether a program has begun or ceased to fail in its service.
     pub fn record(&mut self, read: WorkerRead, outcome: WorkerOutcome, now: Timestamp) -> bool {
-        let WorkerRead { service, program, main, revision, at } = read;
-        let in_replica = (main, program.clone());
+        match outcome {
+            WorkerOutcome::Failed(status) => self.record_failure(read, status, now),
+            WorkerOutcome::Succeeded | WorkerOutcome::Survived => {
+                self.record_success(read, outcome, now)
+            }
+        }
+    }
+
+    fn record_failure(&mut self, read: WorkerRead, status: i32, now: Timestamp) -> bool {
+        let WorkerRead { service, program, main, revision, .. } = read;
+        let new = FailureStreak { revision, count: 0, first_at: now, last_at: now, status };
+        let streak = self.streaks.entry((main, program.clone())).or_insert(new);
+        if streak.revision < revision {
+            *streak = new;
+        }
+        if streak.revision == revision {
+            let count = streak.count.saturating_add(1);
+            *streak = FailureStreak { count, first_at: streak.first_at, ..new };
+        }
+
         let in_service = (service, program);
-        let last_failure = self.periods.get(&in_service).map(|period| period.last_at);
-        let is_over = match outcome {
-            WorkerOutcome::Failed(status) => {
-                let new = FailureStreak { revision, count: 0, first_at: now, last_at: now, status };
-                let streak = self.streaks.entry(in_replica).or_insert(new);
-                if streak.revision < revision {
-                    *streak = new;
-                }
-                if streak.revision == revision {
-                    let count = streak.count.saturating_add(1);
-                    *streak = FailureStreak { count, first_at: streak.first_at, ..new };
-                }
-                let period = FailingPeriod { first_at: now, last_at: now };
-                self.periods.entry(in_service).or_insert(period).last_at = now;
-                evict_oldest(&mut self.streaks, |streak| streak.last_at);
-                evict_oldest(&mut self.periods, |period| period.last_at);
-                return last_failure.is_none();
-            }
-            WorkerOutcome::Succeeded => {
-                self.streaks.remove(&in_replica);
-                let has_served = now.since(at) >= MIN_SERVING_PERIOD;
-                last_failure.is_some_and(|last| {
-                    (has_served && last < at) || now.since(last) > ROUTINE_PERIOD
-                })
-            }
-            WorkerOutcome::Survived => {
-                if self.streaks.get(&in_replica).is_some_and(|streak| streak.last_at < at) {
-                    self.streaks.remove(&in_replica);
-                }
-                last_failure.is_some_and(|last| last < at)
-            }
-        };
-        is_over && self.periods.remove(&in_service).is_some()
+        let has_begun = !self.periods.contains_key(&in_service);
+        let new = FailingPeriod { first_at: now, last_at: now, last_gap: Gap::default() };
+        let period = self.periods.entry(in_service).or_insert(new);
+        if period.last_gap.revision < revision {
+            period.last_gap = Gap { revision, from: period.last_at, until: now };
+        }
+        period.last_at = now;
+        evict_oldest(&mut self.streaks, |streak| streak.last_at);
+        evict_oldest(&mut self.periods, |period| period.last_at);
+        has_begun
+    }
+
+    fn record_success(&mut self, read: WorkerRead, outcome: WorkerOutcome, now: Timestamp) -> bool {
+        let WorkerRead { service, program, main, revision, at } = read;
+        let has_exited = outcome == WorkerOutcome::Succeeded;
+        let in_replica = (main, program.clone());
+        // An old worker's orderly exit says nothing about the files of its successors.
+        let streak = self.streaks.get(&in_replica).filter(|streak| streak.revision <= revision);
+        if streak.is_some_and(|streak| has_exited || streak.last_at < at) {
+            self.streaks.remove(&in_replica);
+        }
+
+        let in_service = (service, program);
+        let Some(period) = self.periods.get_mut(&in_service) else { return false };
+        let has_served = !has_exited || now.since(at) >= MIN_SERVING_PERIOD;
+        if (has_served && period.last_at < at) || now.since(period.last_at) > ROUTINE_PERIOD {
+            return self.periods.remove(&in_service).is_some();
+        }
+        // The next bad value may fail before the watch of this worker ends. That begins a new period.
+        let gap = period.last_gap;
+        let has_served_in_gap = has_served && revision < gap.revision && gap.from < at;
+        if has_served_in_gap {
+            period.first_at = gap.until;
+        }
+        has_served_in_gap
     }
 
     /// The programs that fail below a main process, with what its task received at `revision`.
@@ -176,6 +207,14 @@ mod tests {
         failures.record(read(1, 1), Failed(256), Timestamp::from_secs(1));
         failures.record(read(2, 2), Succeeded, Timestamp::from_secs(5));
         assert_eq!(failures.failing_since("web").next(), None);
+    }
+
+    #[test]
+    fn a_recovery_also_counts_if_the_next_version_fails_before_it_is_known() {
+        let failed = Failed(256);
+        assert_eq!(after(&[(0, 1, failed), (2, 9, failed), (1, 3, Survived)]), (1, Some(9)));
+        assert_eq!(after(&[(1, 4, failed), (2, 9, failed), (1, 3, Survived)]), (1, Some(4)));
+        assert_eq!(after(&[(2, 9, failed), (1, 3, Succeeded)]), (1, Some(9)));
     }
 
     #[test]
