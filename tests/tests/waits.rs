@@ -86,6 +86,13 @@ fn a_late_step_ends_only_a_wait_without_a_timeout() {
     clock.set_seconds(400);
     let refusal = failed_wait(&machine.cluster, "--wait=read");
     assert!(refusal.contains("is late") && !refusal.contains("rollback"), "{refusal}");
-    let _successor = job(&machine, script);
+    let mut successor = job(&machine, script);
+    assert!(rotation.wait().success(), "{}", rotation.log());
+
+    let mut rotation = begin_rotation(&machine.cluster, &["--wait=read", "--wait-timeout=1h"]);
+    successor.wait();
+    clock.set_seconds(800);
+    assert!(failed_wait(&machine.cluster, "--wait=read").contains("service update --force jobs"));
+    machine.update("jobs", &["--force"]);
     assert!(rotation.wait().success(), "{}", rotation.log());
 }

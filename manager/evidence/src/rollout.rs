@@ -57,7 +57,7 @@ pub const WATCH_PERIOD: Duration = Duration::from_secs(600);
 /// A failure is over when the service has been healthy for this long.
 const RECOVERY_PERIOD: Duration = Duration::from_secs(60);
 /// After this long, a step is late, and a replica that is unhealthy with the change has failed.
-const PROGRESS_TIMEOUT: Duration = Duration::from_secs(300);
+pub const PROGRESS_TIMEOUT: Duration = Duration::from_secs(300);
 /// Evidence is often missing for a moment, as while a unit reloads. After this long, that counts.
 const GRACE_PERIOD: Duration = Duration::from_secs(10);
 

@@ -4,13 +4,14 @@
 //! changes the service meanwhile, the replicated state rejects the update, and it is derived again.
 
 use keyhole_domain::{ServiceId, ServiceName, Version};
+use keyhole_evidence::rollout::PROGRESS_TIMEOUT;
 use keyhole_proto::v1;
 use keyhole_state::plan::PlanError;
 use keyhole_state::plan::service_spec::{GrantArgs, ServiceArgs, UpdateArgs, check_on_rotate};
 use keyhole_state::plan::service_warnings::constraint_warnings;
 use keyhole_state::{
-    Command, Grant, LookupIntent, ScopedState, Service, ServiceRequest, ServiceSpec, State,
-    TaskAdmission,
+    Command, Grant, LookupIntent, Rollout, ScopedState, Service, ServiceRequest, ServiceSpec,
+    State, TaskAdmission,
 };
 use keyhole_wire::records::{update_config, update_config_record};
 use tonic::Status;
@@ -18,6 +19,7 @@ use tonic::Status;
 use super::fields::with_fields;
 use super::{non_empty, to_status};
 use crate::authz::{Authorized, AuthorizedCaller, AuthorizedOperator, act};
+use crate::clock;
 use crate::codec::revision_out;
 use crate::labels;
 use crate::manager::{AppliedCommand, LIST_PAGE_SIZE, Manager, entropy};
@@ -224,11 +226,14 @@ pub(super) fn info(scoped: ScopedState<'_>, service: &Service) -> v1::ServiceInf
         previous: service.previous.as_ref().map(|before| spec_info(scoped, before)),
         running: u32::try_from(running).unwrap_or(u32::MAX),
         retained: retained.collect(),
-        has_failed_rollout: state
-            .rollouts()
-            .get(&service.id)
-            .is_some_and(|rollout| rollout.progress.needs_attention()),
+        has_failed_rollout: state.rollouts().get(&service.id).is_some_and(can_be_dismissed),
     }
+}
+
+/// The CLI sends a bare `--force` only for such a rollout.
+fn can_be_dismissed(Rollout { progress, .. }: &Rollout) -> bool {
+    let may_be_late = clock::now().since(progress.active_at) > PROGRESS_TIMEOUT;
+    progress.needs_attention() || (may_be_late && !progress.steps.is_empty())
 }
 
 /// Describes a grant. A secret outside the caller's scope is shown without id and name, but with the
