@@ -9,9 +9,8 @@ use std::collections::BTreeSet;
 use keyhole_state::{Platform, RolloutProgress};
 
 use super::batch::MAX_BATCH;
-use super::blame::Fault;
 use super::supervisor::Occupant;
-use super::{Health, Judge, Replica};
+use super::{Exit, Health, Judge, Replica, WATCH_PERIOD};
 
 impl<'a> Judge<'a> {
     /// Whether a replica needs its service's `--on-rotate`.
@@ -44,24 +43,35 @@ impl<'a> Judge<'a> {
     pub(super) fn revive_crashed(self, progress: &mut RolloutProgress) {
         let down =
             self.observed.exits.iter().filter(|exit| exit.can_start && exit.id.has_stable_name());
-        let faults = down.filter_map(|exit| self.exit_fault(exit));
-        for fault in faults.filter(|fault| self.should_revive(fault)) {
-            let run = &fault.finding.replica;
-            let has_step = progress.steps.iter().any(|step| step.replica.is_same_slot(run));
+        for exit in down.filter(|exit| self.should_revive(exit)) {
+            let has_step = progress.steps.iter().any(|step| step.replica.is_same_slot(&exit.id));
             if !has_step && progress.steps.len() < MAX_BATCH {
-                progress.steps.push(self.order_for_run(run));
+                progress.steps.push(self.order_for_run(&exit.id));
             }
         }
     }
 
-    fn should_revive(self, fault: &Fault<'_>) -> bool {
+    fn should_revive(self, exit: &'a Exit) -> bool {
         // Any update of the service dismisses the report, but only `--force` gives up the replica.
-        let is_abandoned = self.service.forced_at().is_some_and(|at| at >= fault.at);
-        if is_abandoned || self.is_inside_unit(fault) {
+        if self.service.forced_at().is_some_and(|at| at >= exit.at) {
             return false;
         }
-        let may_start = fault.change.is_canary || self.service.spec.on_rotate().is_some();
-        may_start && fault.change.revision < self.rollout.change.revision
+        let has_on_rotate = self.service.spec.on_rotate().is_some();
+        match self.exit_fault(exit) {
+            Some(fault) if fault.change == &self.rollout.change || self.is_inside_unit(&fault) => {
+                false
+            }
+            Some(fault) => has_on_rotate || fault.change.is_canary,
+            None => has_on_rotate && self.may_be_of_forgotten_change(exit),
+        }
+    }
+
+    /// A node that was offline may report a crash only after several further changes.
+    fn may_be_of_forgotten_change(self, exit: &Exit) -> bool {
+        let Some(oldest) = self.rollout.oldest_after_forgetting() else { return false };
+        exit.status.is_error()
+            && !exit.receipt.includes(oldest)
+            && oldest.at.since(exit.at) <= WATCH_PERIOD
     }
 
     /// Gives new steps to the replicas that have just had one, so that a second bad value hits no others.

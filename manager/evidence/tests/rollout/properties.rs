@@ -1,8 +1,8 @@
 //! Random commands and disturbances. `PROPTEST_CASES` sets the number of seeds.
 
 use keyhole_domain::Version;
-use keyhole_evidence::rollout::{CanaryVerdict, Health, Phase};
-use keyhole_state::Platform;
+use keyhole_evidence::rollout::{CanaryVerdict, Health, Phase, WATCH_PERIOD};
+use keyhole_state::{Platform, Rollout};
 use proptest::prelude::*;
 
 use crate::canary;
@@ -151,13 +151,12 @@ fn works(world: &World, app: &App) -> bool {
     world.serves(app) && world.effect(app.versions) == Value::Good
 }
 
-/// Level 4 remembers four changes, and starts no unit whose crash it learns of after that.
+/// A limit of G38: a rollout remembers four changes, and the ten minutes before them.
 fn has_forgotten_crash(world: &World) -> bool {
-    let Some(oldest) = world.rollout().and_then(|rollout| rollout.changes().next()) else {
+    let Some(oldest) = world.rollout().and_then(Rollout::oldest_after_forgetting) else {
         return false;
     };
-    let mut down = world.apps.iter().filter(|app| !app.is_running);
-    world.state.level() == 4 && down.any(|app| !app.receipt.includes(oldest))
+    world.exits.iter().any(|exit| exit.can_start && oldest.at.since(exit.at) > WATCH_PERIOD)
 }
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]

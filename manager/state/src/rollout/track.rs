@@ -19,6 +19,11 @@ const MAX_SHARED_SECRETS: usize = 16;
 pub(crate) type VersionSwitches = BTreeMap<SecretId, Option<Version>>;
 
 impl Rollout {
+    /// The oldest change that it remembers, if it may have forgotten even older ones.
+    pub fn oldest_after_forgetting(&self) -> Option<&RolloutChange> {
+        self.earlier.get(self.earlier.len().checked_sub(MAX_EARLIER_CHANGES)?)
+    }
+
     /// Adds the crashed units and containers to a paused batch, so that the next change starts them
     /// first.
     fn keep_lost_replicas(&mut self) {
