@@ -17,8 +17,8 @@ pub(super) const MAX_BATCH: usize = 1024;
 pub(super) struct BatchOutcome<'a> {
     /// The events of the steps that are not proven.
     pub(super) obstacles: Vec<Event>,
-    /// The replicas whose steps have ended, although they need another.
-    pub(super) requeued: Vec<&'a Replica>,
+    /// The steps that have ended, each with the replica that needs another.
+    pub(super) requeued: Vec<(Step, &'a Replica)>,
 }
 
 impl<'a> Judge<'a> {
@@ -43,7 +43,9 @@ impl<'a> Judge<'a> {
                         outcome.obstacles.push(event);
                     }
                 }
-                Transition::Requeue => outcome.requeued.extend(occupant.replica()),
+                Transition::Requeue => outcome
+                    .requeued
+                    .extend(occupant.replica().map(|replica| (step.clone(), replica))),
                 Transition::Drop => {}
             }
         }
@@ -94,12 +96,10 @@ impl<'a> Judge<'a> {
     }
 
     pub(super) fn order_for_run(self, run: &ReplicaRef) -> Step {
-        // A report may be seconds old. If the run has ended meanwhile, its successor may exist already.
-        let ended = self.state.running_or_ended_task(&run.task).filter(|task| task.end.is_some());
         let step = Step {
             replica: run.clone(),
             state: self.storable(StepState::Ordered),
-            since: ended.map_or(self.state.index(), |task| task.claimed_index),
+            since: self.last_index_without_successor(run),
             change: self.rollout.change.revision.index,
             refusal: None,
             first_read_millis: None,
@@ -110,6 +110,15 @@ impl<'a> Judge<'a> {
         } else {
             step
         }
+    }
+
+    /// A report may be seconds old. If the run has ended meanwhile, its successor may exist already.
+    fn last_index_without_successor(self, run: &ReplicaRef) -> u64 {
+        let task = self.state.running_or_ended_task(&run.task);
+        let Some(end) = task.and_then(|task| task.end.as_ref()) else { return self.state.index() };
+        let running = self.state.tasks_of_service(self.service.id).running();
+        let newer = running.filter(|task| task.claimed_at > end.at);
+        newer.map(|task| task.claimed_index.saturating_sub(1)).min().unwrap_or(self.state.index())
     }
 
     fn storable(self, state: StepState) -> Option<StepState> {

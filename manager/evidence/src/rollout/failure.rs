@@ -132,7 +132,9 @@ impl<'a> Judge<'a> {
         // Each round of a crash loop has a new name, and must not count as another replica. So only a run
         // that was there before the first bad change is lost. A step waits for any successor of its own.
         let is_first_failed_change = fault.change.revision.index == failure.since;
-        is_first_failed_change && fault.is_in_place
+        let task = self.state.running_or_ended_task(&slot.task);
+        let is_older_task = task.is_some_and(|task| task.claimed_index < failure.since);
+        fault.is_in_place && (is_first_failed_change || is_older_task)
     }
 
     fn has_to_return(self, lost: &ReplicaRef) -> bool {

@@ -6,7 +6,7 @@
 use std::cmp::Reverse;
 use std::collections::BTreeSet;
 
-use keyhole_state::{Platform, RolloutProgress};
+use keyhole_state::{Platform, RolloutProgress, Step};
 
 use super::batch::MAX_BATCH;
 use super::supervisor::Occupant;
@@ -78,25 +78,39 @@ impl<'a> Judge<'a> {
     /// The batch may have been larger than it may be now, as after `rotate --now`.
     pub(super) fn order_requeued(
         self,
-        mut requeued: Vec<&Replica>,
+        requeued: Vec<(Step, &Replica)>,
         progress: &mut RolloutProgress,
     ) {
-        let spec = &self.service.spec;
-        let size = if spec.restarts() { spec.update.batch_size() } else { 1 };
-        let out_of_service =
-            requeued.extract_if(.., |replica| match self.effective_health(replica) {
-                Health::Unhealthy => true,
-                // During a reload, it still serves.
-                Health::Starting | Health::Unknown => spec.restarts(),
-                Health::Healthy => false,
-            });
-        progress.steps.extend(out_of_service.map(|replica| self.order_for(replica)));
-        // Those that serve wait for all other steps, like any replica in the queue.
+        let (at_once, mut serving): (Vec<_>, Vec<_>) =
+            requeued.into_iter().partition(|(_, replica)| self.is_requeued_at_once(replica));
+        progress.steps.extend(at_once.iter().map(|(_, replica)| self.order_for(replica)));
+
+        // Those that serve wait for all other steps. A restart also waits for the replicas that are down.
         if progress.steps.is_empty() {
-            requeued.sort_by_key(|replica| replica.health == Health::Healthy);
-            progress
-                .steps
-                .extend(requeued.iter().take(size).map(|replica| self.order_for(replica)));
+            let spec = &self.service.spec;
+            if spec.restarts() && self.pending().any(|replica| self.is_down(replica)) {
+                return;
+            }
+            // The least proven go first.
+            serving.sort_by_key(|(_, replica)| {
+                (replica.health == Health::Healthy, replica.unchanged_for())
+            });
+            let size = if spec.restarts() { spec.update.batch_size() } else { 1 };
+            let first = serving.drain(..size.min(serving.len()));
+            progress.steps.extend(first.map(|(_, replica)| self.order_for(replica)));
+        }
+        // A successor with a new name waits in its old step, or another step would take it for its own.
+        serving.retain(|(step, replica)| !step.replica.is_same_slot(&replica.id));
+        progress.steps.extend(serving.into_iter().map(|(step, _)| step));
+    }
+
+    fn is_requeued_at_once(self, replica: &Replica) -> bool {
+        match self.effective_health(replica) {
+            _ if self.rollout.change.is_urgent => true,
+            Health::Unhealthy => true,
+            // During a reload, it still serves.
+            Health::Starting | Health::Unknown => self.service.spec.restarts(),
+            Health::Healthy => false,
         }
     }
 

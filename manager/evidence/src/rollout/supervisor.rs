@@ -5,6 +5,7 @@
 mod named;
 mod pooled;
 
+use std::cmp::Reverse;
 use std::collections::BTreeMap;
 
 use keyhole_domain::OnRotate;
@@ -77,19 +78,26 @@ impl<'a> Judge<'a> {
         for replica in &self.observed.replicas {
             by_name.entry((replica.id.node, replica.id.name.clone())).or_default().push(replica);
         }
-        let slots: Vec<_> = slots
-            .map(|(slot, since)| (slot, since, by_name.remove(&(slot.node, slot.name.clone()))))
-            .collect();
+        let mut occupants = Vec::new();
+        let mut empty_slots = Vec::new();
+        for (position, (slot, since)) in slots.enumerate() {
+            let namesakes = by_name.remove(&(slot.node, slot.name.clone())).unwrap_or_default();
+            occupants.push(occupant_among(slot, &namesakes));
+            if namesakes.is_empty() {
+                empty_slots.push((position, slot, since));
+            }
+        }
 
         // Oldest first, so that a short-lived command is not mistaken for a successor.
         let mut others: Vec<&Replica> =
             by_name.values().filter_map(|reports| most_telling(reports)).collect();
         others.sort_by_key(|replica| replica.started_at);
-        let occupants = slots.into_iter().map(|(slot, since, namesakes)| match namesakes {
-            Some(namesakes) => occupant_among(slot, &namesakes),
-            None => self.take_successor(slot, since, &mut others),
-        });
-        occupants.collect()
+        // The latest slot chooses first, because it has the fewest candidates.
+        empty_slots.sort_by_key(|(.., since)| Reverse(*since));
+        for (position, slot, since) in empty_slots {
+            occupants[position] = self.take_successor(slot, since, &mut others);
+        }
+        occupants
     }
 
     fn take_successor(
@@ -98,23 +106,18 @@ impl<'a> Judge<'a> {
         since: u64,
         others: &mut Vec<&'a Replica>,
     ) -> Occupant<'a> {
+        let may_original_run =
+            !self.observed.has_answered(slot.node) && self.state.running_task(&slot.task).is_some();
+        if may_original_run {
+            return Occupant::Nobody;
+        }
         let supervisor = self.supervisor(slot);
         let position = others.iter().position(|other| {
             let task = self.state.running_or_ended_task(&other.id.task);
             task.is_some_and(|task| task.claimed_index > since)
                 && supervisor.can_succeed(slot, other)
         });
-        let Some(position) = position else { return Occupant::Nobody };
-        if self.observed.has_answered(slot.node) {
-            return Occupant::Successor(others.remove(position));
-        }
-        // The original may still run on its silent node, so this slot has no successor. But it keeps the
-        // candidate to itself: if pods A and B are evicted, and C has proven the step of A before its node
-        // fell silent, then C must not prove the step of B, too.
-        if self.has_change(others[position]) {
-            others.remove(position);
-        }
-        Occupant::Nobody
+        position.map_or(Occupant::Nobody, |position| Occupant::Successor(others.remove(position)))
     }
 }
 

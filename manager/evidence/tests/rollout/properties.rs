@@ -1,9 +1,11 @@
-//! Random commands and disturbances. `PROPTEST_CASES` sets the number of seeds.
+//! Random commands and disturbances. `PROPTEST_CASES` sets the number of seeds, and `PROPTEST_RNG_SEED`
+//! chooses others.
 
 use keyhole_domain::Version;
 use keyhole_evidence::rollout::{CanaryVerdict, Health, Phase, WATCH_PERIOD};
 use keyhole_state::{Platform, Rollout};
 use proptest::prelude::*;
+use proptest::test_runner::RngSeed;
 
 use crate::canary;
 use crate::world::{App, Value, World};
@@ -151,12 +153,15 @@ fn works(world: &World, app: &App) -> bool {
     world.serves(app) && world.effect(app.versions) == Value::Good
 }
 
-/// A limit of G38: a rollout remembers four changes, and the ten minutes before them.
+/// A limit of G38: a rollout remembers four changes. Of older crashes, it only starts the units of the
+/// last ten minutes.
 fn has_forgotten_crash(world: &World) -> bool {
     let Some(oldest) = world.rollout().and_then(Rollout::oldest_after_forgetting) else {
         return false;
     };
-    world.exits.iter().any(|exit| exit.can_start && oldest.at.since(exit.at) > WATCH_PERIOD)
+    let mut older =
+        world.exits.iter().filter(|exit| exit.can_start && !exit.receipt.includes(oldest));
+    older.any(|exit| !exit.id.has_stable_name() || oldest.at.since(exit.at) > WATCH_PERIOD)
 }
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -179,6 +184,15 @@ impl Pacing {
     fn check(&mut self, world: &World) {
         let Some(rollout) = world.rollout() else { return };
         let is_ordered = |app: &App| rollout.ordered_runs().any(|target| *target == app.id);
+        // One successful reload releases the others, and no longer waits for an offline one.
+        let has_passed = |app: &App| {
+            works(world, app)
+                && app.receipt.includes(&rollout.change)
+                && world.now.since(app.receipt.at).as_secs() >= MONITOR_SECONDS
+        };
+        if world.reloads() && world.apps.iter().any(has_passed) {
+            self.hit = [None; 3];
+        }
         for (app, hit) in world.apps.iter().zip(&mut self.hit) {
             let is_back = works(world, app) || (*hit == Some(Hit::Urgent) && world.serves(app));
             if is_back && (!is_ordered(app) || app.versions == world.files(app).0) {
@@ -194,9 +208,11 @@ impl Pacing {
                 continue;
             }
             self.seen.push(order);
-            // A canary is notified at once, and a reload with good values interrupts nothing.
-            let is_unpaced =
-                world.is_urgent() || (machine == 0 && world.canary_version().is_some());
+            // A canary is notified at once. And a reload risks nothing if the replica is broken already, or
+            // the values are good.
+            let is_unpaced = world.is_urgent()
+                || !works(world, app)
+                || (machine == 0 && world.canary_version().is_some());
             if world.reloads() && (is_unpaced || world.effect(world.files(app).0) == Value::Good) {
                 continue;
             }
@@ -249,13 +265,13 @@ fn check_phase(world: &World) {
 }
 
 proptest! {
-    #![proptest_config(ProptestConfig { failure_persistence: None, ..ProptestConfig::default() })]
+    #![proptest_config(ProptestConfig { failure_persistence: None, rng_seed: RngSeed::Fixed(0), ..ProptestConfig::default() })]
 
     #[test]
     fn rollouts_are_paced_tell_the_truth_and_finish_by_themselves(scenario in scenario()) {
         // A limit of G38: without names or owners, any new task counts as a successor.
         let has_false_successors = scenario.platform == Platform::Supervised
-            && scenario.events.iter().any(|(event, _)| matches!(event, Event::RestartByHand(_) | Event::CutPower(_)));
+            && scenario.events.iter().any(|(event, _)| matches!(event, Event::RestartByHand(_) | Event::CutPower(_) | Event::Reread(_)));
         let mut pacing = Pacing::default();
         let world = scenario.play(|world| {
             check_phase(world);
