@@ -395,3 +395,19 @@ fn an_idle_exit_a_pause_and_a_reboot_are_not_blamed_on_the_secret() {
     wait_for_log(&systemd, "log", "one stop two stop two");
     assert_no_blame(&systemd);
 }
+
+#[test]
+#[ignore = "needs root"]
+fn a_rollback_also_starts_the_socket_that_a_crash_loop_has_failed() {
+    let test_env = TestEnv::new();
+    let unit = format!("{WITH_CREDENTIAL}[Unit]\nStartLimitIntervalSec=1h\n");
+    let systemd =
+        boot(&test_env, &[("a.service", &unit), ("a.socket", "[Socket]\nListenStream=9000\n")]);
+    systemd.ok("systemctl start a.socket a");
+    wait_for_log(&systemd, "log", "one");
+    let wait = "--wait=read --wait-timeout 100s";
+    assert_eq!(systemd.run(&format!("echo fatal | keyhole secret rotate {wait} pw -")).code, 1);
+    systemd.ok("bash -c ': </dev/tcp/127.0.0.1/9000'");
+    systemd.wait_until("the start limit", "systemctl is-failed a.socket");
+    systemd.ok(&format!("keyhole secret rollback {wait} pw && systemctl is-active a.socket"));
+}

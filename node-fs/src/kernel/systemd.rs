@@ -43,7 +43,11 @@ impl UnitState {
 
     /// Whether its socket starts it on demand, so that it may exit when it is idle.
     pub fn is_socket_activated(&self) -> bool {
-        self.text("TriggeredBy").contains(".socket")
+        self.sockets().next().is_some()
+    }
+
+    pub fn sockets(&self) -> impl Iterator<Item = &str> {
+        self.text("TriggeredBy").split(' ').filter(|unit| unit.ends_with(".socket"))
     }
 
     /// Whether it has exited successfully, and waits for the next connection.

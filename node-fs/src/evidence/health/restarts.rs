@@ -53,7 +53,7 @@ struct Order {
 }
 
 enum Action {
-    Unit { name: String, verb: &'static str, reset_failed: bool },
+    Unit { name: String, verb: &'static str, reset_failed: bool, sockets: Vec<String> },
     Container(Box<Container>),
     Signal { processes: Vec<ProcessHandle>, kill_on_timeout: bool },
 }
@@ -264,6 +264,7 @@ impl Action {
                     } else {
                         "restart"
                     },
+                    sockets: unit.sockets().map(str::to_owned).collect(),
                     // systemd would forget a transient unit together with its failure.
                     reset_failed: unit.text("ActiveState") != "active"
                         && unit.text("Transient") != "yes",
@@ -284,11 +285,17 @@ impl Action {
 
     fn run(self) -> io::Result<()> {
         match self {
-            Self::Unit { name, verb, reset_failed } => {
+            Self::Unit { name, verb, reset_failed, sockets } => {
                 // A crash loop may have used up the unit's start limit. An inactive unit may not be
                 // loaded.
                 if reset_failed {
                     let _not_loaded = systemctl(&["reset-failed", "--", &name]);
+                }
+                // The start limit also fails its sockets, without which it cannot serve.
+                for socket in &sockets {
+                    if systemctl(&["is-failed", "--", socket]).is_ok() {
+                        systemctl(&["start", "--", socket])?;
+                    }
                 }
                 systemctl(&[verb, "--", &name]).map(drop)
             }
