@@ -58,6 +58,7 @@ fn an_explicit_timeout_waits_for_an_offline_node_to_return_or_be_removed() {
         let mut rotation = begin_rotation(&machine.cluster, &[wait, "--wait-timeout=5m"]);
         let refusal = failed_wait(&machine.cluster, wait);
         assert!(refusal.contains("not delivered"), "without a timeout: {refusal}");
+        assert_eq!(refusal.contains("was not checked"), wait == "--wait=read");
         if returns {
             machine.node.resume();
         } else {

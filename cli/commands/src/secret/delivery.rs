@@ -150,7 +150,9 @@ impl WaitOptions {
         let progress =
             follow_delivery(manager, console, &request, patience, OfflineNodes::Report).await?;
         if self.wait_timeout.is_none() {
-            require_delivered(&progress)?;
+            let note = "the health of the other tasks was not checked: see 'keyhole status', or add --wait-timeout";
+            require_delivered(&progress)
+                .map_err(|failure| failure.with_details([note.to_owned()]))?;
         }
         let outcome = read_wait::run(manager, console, changed, patience).await;
         if progress.unreachable.is_empty() {

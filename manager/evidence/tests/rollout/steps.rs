@@ -71,7 +71,7 @@ fn a_dead_machine_makes_a_step_late_until_it_returns() {
         let mut world = late_rollout(level, Value::Good);
         let problem = world.problem(ProblemKind::Restart).unwrap();
         assert!(problem.text.contains("is late") && problem.text.contains("does not answer"));
-        assert_eq!((problem.command.as_str(), world.orders.len()), ("keyhole service ps web", 1));
+        assert_eq!((problem.command.as_str(), world.orders.len()), ("keyhole node ls", 1));
         world.reconnect();
         assert!(matches!(world.phase(), Some(Phase::Waiting(_))));
         world.wait(30);

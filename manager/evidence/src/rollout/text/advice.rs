@@ -96,6 +96,11 @@ impl Report<'_> {
             || change.secrets.iter().any(|secret| judge.was_down_before(secret))
         {
             self.remedy(change, obstacle)
+        } else if judge.observed.offline.contains(&obstacle.replica.node) {
+            (
+                "the rollout continues when that node is back or removed; to list the nodes",
+                "keyhole node ls".to_owned(),
+            )
         } else {
             (
                 "the rollout continues by itself once that is over; to list the tasks",
