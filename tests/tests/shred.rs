@@ -17,7 +17,10 @@ use rustix::process::Signal;
 
 fn copy(dir: &Path, to: &Path) -> PathBuf {
     fs::create_dir_all(to).unwrap();
-    for entry in fs::read_dir(dir).unwrap().map(Result::unwrap) {
+    let mut entries = Vec::from_iter(fs::read_dir(dir).unwrap().map(Result::unwrap));
+    // The manager goes on writing, and a log that is older than its mark counts as rolled back.
+    entries.sort_by_key(|entry| !entry.file_name().to_string_lossy().starts_with("mark-"));
+    for entry in entries {
         if entry.file_type().unwrap().is_dir() {
             drop(copy(&entry.path(), &to.join(entry.file_name())))
         } else {
