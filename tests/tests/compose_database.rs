@@ -463,7 +463,8 @@ fn the_url_keeps_its_form_unless_the_project_needs_the_other() {
     assert!(!has_query(), "a project of 0.4 after an `up` of 0.5");
     machine.ok(&format!("rm {section}"));
     project.compose("up -d");
-    machine.ok(&format!("! grep sslmode {section}"));
+    project.rotate();
+    assert!(!has_query(), "a restored project");
 
     // The application appends a query, and a rotation doubles it.
     let command = r#"sh -c 'while sleep 0.5; do echo "SELECT session_user;"; done | psql -tA "$$DATABASE_URL?sslmode=disable"'"#;
@@ -473,7 +474,7 @@ fn the_url_keeps_its_form_unless_the_project_needs_the_other() {
     add_setting(r#"query = "sslmode=disable""#);
     machine.ok("! keyhole secret rotate --wait --wait-timeout 150s shop_db_login");
     assert!(has_query());
-    assert!(project.compose("up -d 2>&1").contains("rolled back to version 2"));
+    assert!(project.compose("up -d 2>&1").contains("rolled back to version 3"));
     project.wait_until_serving();
     project.rotate();
 
@@ -489,6 +490,38 @@ fn the_url_keeps_its_form_unless_the_project_needs_the_other() {
     project.compose("up -d");
     project.rotate();
     assert!(!has_query(), "the server has TLS");
+}
+
+#[test]
+#[ignore = "needs root"]
+fn the_url_keeps_its_form_for_another_user_and_after_a_rollback() {
+    let test_env = TestEnv::new();
+    let project = Project::new(Systemd::boot(&test_env, &[]), &POSTGRES);
+    let machine = &project.0;
+    let has_query = || project.url().ends_with("/shop?sslmode=disable");
+    let edit = |script: &str| machine.ok(&format!("sed -i '{script}' /tmp/test/shop/compose.yaml"));
+    project.compose("up -d");
+    project.wait_until_serving();
+
+    let report = r#"services:
+  report:
+    {image: "postgres:18", secrets: [db_login], command: "psql $$URL?a=b",
+     x-keyhole: {env: {URL: {secret: db_login, field: url}}}}"#;
+    fs::write(machine.dir().join("shop/report.yaml"), report).unwrap();
+    let said =
+        project.compose("-f compose.yaml -f compose.override.yaml -f report.yaml up -d web 2>&1");
+    assert!(said.contains("service report appends a query") && has_query(), "{said}");
+
+    // The pin keeps the first password valid.
+    machine.ok("keyhole service create --name held --secret source=shop_db_login,version=1");
+    edit("s/every: 30d/&, sslmode-in-url: false/");
+    assert!(project.compose("up -d 2>&1").contains("was rotated"));
+    edit("s/, sslmode-in-url: false//");
+    project.compose("up -d");
+    machine.ok("keyhole secret rollback --wait shop_db_login");
+    machine.ok("keyhole service rm held");
+    project.rotate();
+    assert!(has_query());
 }
 
 #[test]

@@ -24,6 +24,8 @@ use self::network::PrivateNetwork;
 pub(crate) use self::network::restore_pruned;
 use self::owner::{OWNER_LABEL, owner};
 use self::rotator::{LocalRotator, header, role_stem, sections_of, set_stopped};
+pub(crate) use self::url::UrlNeed;
+use self::url::UrlRule;
 use crate::engine::DockerEngine;
 use crate::http::{refused, text};
 use crate::reconcile::Reconciler;
@@ -40,8 +42,7 @@ pub(crate) struct Database {
     pub(crate) every: Duration,
     pub(crate) at: Option<String>,
     pub(crate) login_test: bool,
-    /// The form that the project's files require. Without one, the secret keeps its own.
-    pub(crate) url_form: Option<UrlForm>,
+    pub(crate) url_need: UrlNeed,
     /// Why the first start of the server would leave a volume that cannot be rotated.
     pub(crate) first_start_problem: Option<String>,
 }
@@ -78,17 +79,17 @@ impl Database {
         if let Some(user) = previous.as_ref().and_then(role_stem) {
             user.clone_into(&mut server_settings.user);
         }
-        let text_for = |form| self.section(&server_settings, form, &network, &registration);
+        let text_for = |rule| self.section(&server_settings, rule, &network, &registration);
         let mut reconciler = Reconciler::connect(session).await?;
-        let form = if container.is_without_tls().await? {
-            let next = self.parse_section(&text_for(UrlForm::Plain))?;
-            let stored = reconciler.secret(self.secret.as_str()).await?;
-            self.url_form
-                .unwrap_or_else(|| url::kept_form(stored.as_ref(), previous.as_ref(), &next))
-        } else {
-            UrlForm::Plain
+        let stored = reconciler.secret(self.secret.as_str()).await?;
+        let next = self.parse_section(&text_for(UrlRule::AsCurrent))?;
+        let is_without_tls = container.is_without_tls().await?;
+        let rule = match self.url_need.form(session, stored.as_ref(), &next) {
+            Some(form) if is_without_tls || form == UrlForm::Plain => UrlRule::Now(form),
+            None if is_without_tls => url::keeping_rule(stored.as_ref(), previous.as_ref(), &next),
+            _ => UrlRule::FromNextRotation(UrlForm::Plain),
         };
-        let text = text_for(form);
+        let text = text_for(rule);
         let section = self.parse_section(&text)?;
         let mut setup = Setup::new(
             self.dialect,
@@ -105,7 +106,7 @@ impl Database {
         let labels = [(OWNER_LABEL.to_owned(), owner(&self.project, &registration))].into();
         registration.store(&mut manager, OPERATOR_FILE.as_ref(), &login, labels).await?;
         rotator.start(&mut manager, &registration, &section, &text).await?;
-        if self.url_form == Some(form) {
+        if let UrlRule::Now(_) = rule {
             url::enforce(session, &mut reconciler, &self.secret, &section).await?;
         }
         Ok(())
@@ -141,7 +142,7 @@ impl Database {
     fn section(
         &self,
         server_settings: &ServerSettings,
-        url_form: UrlForm,
+        url_rule: UrlRule,
         network: &PrivateNetwork,
         registration: &Registration,
     ) -> String {
@@ -155,7 +156,7 @@ impl Database {
             ("roles", Some(alternating_role_names(&server_settings.user).to_vec().into())),
             ("admin", Some(registration.login_path.display().to_string().into())),
             ("login-test", (!self.login_test).then_some(false.into())),
-            ("query", url_form.query().map(toml::Value::from)),
+            url_rule.setting(),
             ("format", Some("json".into())),
             ("every", Some(sections::format_interval(self.every).into())),
             ("at", self.at.as_deref().map(toml::Value::from)),

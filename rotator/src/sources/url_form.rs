@@ -46,8 +46,8 @@ impl UrlForm {
     }
 }
 
-/// The settings for the successor of a value. Keyhole 0.5 added `sslmode` to the section of each
-/// project, also where the application relies on the plain form.
+/// The settings for the successor of a value. `sslmode` does not choose a project's form, because
+/// Keyhole 0.5 added it also where the application relies on the plain form.
 pub(crate) fn keeping_form(settings: &Settings, current_size: u64) -> Settings {
     let mut settings = settings.clone();
     if settings.get(SSLMODE).is_some_and(|mode| mode == "disable")

@@ -10,7 +10,7 @@ use serde_json::{Map, Value};
 
 use super::extension::{KEY, Settings};
 use super::url_query;
-use crate::database::Database;
+use crate::database::{Database, UrlNeed};
 use crate::http::{items, text};
 
 const DEFAULT_INTERVAL: Duration = Duration::from_secs(30 * 24 * 60 * 60);
@@ -37,15 +37,15 @@ pub(super) fn parse(
     Schedule::new(Duration::from_secs(every.as_secs()), at)
         .map_err(|reason| format!("{KEY}: {reason}"))?;
     let login_test = settings.flag("login-test")?.unwrap_or(true);
-    let url_form = match settings.flag("sslmode-in-url")? {
+    let url_need = match settings.flag("sslmode-in-url")? {
         Some(_) if dialect != Dialect::Postgres => {
             return Err(
                 settings.error("sslmode-in-url", "it applies only to PostgreSQL: remove it")
             );
         }
-        Some(true) => Some(UrlForm::WithSslMode),
-        Some(false) => Some(UrlForm::Plain),
-        None => url_query::is_appended(config, key).then_some(UrlForm::Plain),
+        Some(true) => UrlNeed::Form(UrlForm::WithSslMode),
+        Some(false) => UrlNeed::Form(UrlForm::Plain),
+        None => url_query::need(config, key),
     };
     Ok(Database {
         project: text(&config["name"]).to_owned(),
@@ -55,7 +55,7 @@ pub(super) fn parse(
         every,
         at: at.map(str::to_owned),
         login_test,
-        url_form,
+        url_need,
         first_start_problem: first_start_problem(server, login_test),
     })
 }

@@ -10,19 +10,80 @@ use super::rotator::{rotation, wait_for_version};
 use crate::reconcile::Reconciler;
 use crate::session::DockerSession;
 
-/// The form of the current value, or the default for a new secret. A restored project has no
-/// `previous` section.
-pub(super) fn kept_form(
+/// What a project's files say about the form.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub(crate) enum UrlNeed {
+    Unknown,
+    Form(UrlForm),
+    /// One user appends a query, and another may rely on `sslmode`.
+    Disputed {
+        appender: String,
+        other: String,
+    },
+}
+
+impl UrlNeed {
+    /// The form to switch to. A dispute is decided by the form that the project began with.
+    pub(super) fn form(
+        &self,
+        session: &DockerSession,
+        stored: Option<&v1::SecretInfo>,
+        section: &Section,
+    ) -> Option<UrlForm> {
+        let (appender, other, stored) = match (self, stored) {
+            (Self::Unknown, _) => return None,
+            (Self::Form(form), _) => return Some(*form),
+            (Self::Disputed { .. }, None) => return Some(UrlForm::Plain),
+            (Self::Disputed { appender, other }, Some(stored)) => (appender, other, stored),
+        };
+        let oldest = stored.versions.iter().map(|found| found.version).min()?;
+        if version_form(stored, oldest, section) == Some(UrlForm::Plain) {
+            return Some(UrlForm::Plain);
+        }
+        if version_form(stored, stored.current, section) == Some(UrlForm::WithSslMode) {
+            session.warn(&format!(
+                "{appender} appends a query to the url of {}, which keeps its ?sslmode=disable \
+                 because {other} may need that: append with '&', or set 'sslmode-in-url: false'",
+                stored.name
+            ));
+        }
+        None
+    }
+}
+
+/// Which form new values get.
+#[derive(Debug, Clone, Copy)]
+pub(super) enum UrlRule {
+    /// That of the value that they replace, also after a rollback. The first has `sslmode`.
+    AsCurrent,
+    FromNextRotation(UrlForm),
+    Now(UrlForm),
+}
+
+impl UrlRule {
+    pub(super) fn setting(self) -> (&'static str, Option<toml::Value>) {
+        match self {
+            Self::AsCurrent => ("sslmode", Some("disable".into())),
+            Self::FromNextRotation(form) | Self::Now(form) => {
+                ("query", form.query().map(toml::Value::from))
+            }
+        }
+    }
+}
+
+/// Keeps the form of the current value. If the settings have changed, only the `previous` section
+/// can tell that form. A restored project has none.
+pub(super) fn keeping_rule(
     stored: Option<&v1::SecretInfo>,
     previous: Option<&Section>,
     next: &Section,
-) -> UrlForm {
-    let Some(stored) = stored else { return UrlForm::WithSslMode };
-    let mut sections = previous.into_iter().chain([next]);
-    sections
-        .find_map(|section| version_form(stored, stored.current, section))
-        .or(previous.map(|section| UrlForm::from_settings(&section.settings)))
-        .unwrap_or(UrlForm::WithSslMode)
+) -> UrlRule {
+    let Some((stored, previous)) = stored.zip(previous) else { return UrlRule::AsCurrent };
+    match [previous, next].map(|section| version_form(stored, stored.current, section)) {
+        [None, None] => UrlRule::FromNextRotation(UrlForm::from_settings(&previous.settings)),
+        [Some(form), seen] if seen != Some(form) => UrlRule::FromNextRotation(form),
+        _ => UrlRule::AsCurrent,
+    }
 }
 
 fn version_form(stored: &v1::SecretInfo, version: u64, section: &Section) -> Option<UrlForm> {
@@ -43,8 +104,10 @@ pub(super) async fn enforce(
         return Ok(());
     }
     let need = match wanted {
-        UrlForm::Plain => "the project needs its url without ?sslmode=disable",
-        UrlForm::WithSslMode => "the project needs its url with ?sslmode=disable",
+        UrlForm::Plain => "the project needs its url without ?sslmode=disable (see sslmode-in-url)",
+        UrlForm::WithSslMode => {
+            "the project needs its url with ?sslmode=disable (see sslmode-in-url)"
+        }
     };
 
     // The predecessor of a value that has failed is still valid, and occupies the other role.
