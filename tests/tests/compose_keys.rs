@@ -21,12 +21,13 @@ fn only_a_restored_or_renamed_project_is_asked_about_its_keys() {
     let mut ok = |command: &str| machines.ok("node-1", command);
     ok("keyhole cluster init && engine && tar -C /usr -c bin/busybox | docker import - app");
     ok(
-        "for name in shop blog restored volume; do mkdir -p $name/data; cp compose.yaml $name; done",
+        "for name in shop blog wiki restored volume; do mkdir -p $name/data; cp compose.yaml $name; done",
     );
     for new in [
         "cd shop",
         "cd blog",
         r"cd blog && touch data/old && sed -i 's/\[key\]/[key, later]/' compose.yaml",
+        "cd blog && keyhole docker compose down && cd ../wiki",
     ] {
         let said = ok(&format!("{new} && {UP}"));
         assert!(said.contains("has the only copy") && !said.contains("warning"), "{new}: {said}");
@@ -53,5 +54,12 @@ fn only_a_restored_or_renamed_project_is_asked_about_its_keys() {
     ok(&format!(
         "cd store && keyhole docker compose down && sed -i '1i name: shop' compose.yaml && {UP}"
     ));
+    assert_eq!(ok(read), key);
+
+    ok(r"sed -i 's/\[key\]/[{source: later, target: key}]/' store/compose.yaml");
+    let said = ok(&format!("cd store && ! echo n | script -qec '{UP}' /dev/null"));
+    assert!(said.contains("shop_later replaces shop_key"), "{said}");
+    ok("sed -i 's/later: .*/later: {<<: *generated, name: shop_key}/' store/compose.yaml");
+    assert!(!ok(&format!("cd store && {UP}")).contains("warning"));
     assert_eq!(ok(read), key);
 }

@@ -23,6 +23,8 @@ use crate::http::{items, refused, text};
 use crate::plan::{ADOPTED_LABEL, Owner, PROJECT_LABEL, candidates, owns_secret};
 use crate::session::DockerSession;
 
+/// The label of a generated secret with the directory that its project had then.
+pub(super) const ORIGIN_LABEL: &str = "keyhole.generated-in";
 const GUIDE: &str = "'Old data needs its old keys' in docs/operate/move.md";
 
 /// A project that may be this one under its previous name.
@@ -32,8 +34,8 @@ struct Predecessor {
     is_left_running: bool,
 }
 
-/// Asks or warns if a project with generated secrets is new to the cluster, but does not look new.
-/// It changes nothing.
+/// Asks or warns if a project with generated secrets is new to the cluster, but does not look new,
+/// or if such a secret was renamed. It changes nothing.
 pub(super) async fn confirm(
     session: &DockerSession,
     resolver: &ComposeResolver,
@@ -53,24 +55,25 @@ pub(super) async fn confirm(
     let owner = Owner::Project(project.clone());
     let mut manager = session.manager().await?;
     let secrets = manager.api.list_secrets(v1::ListRequest {}).await?.into_inner().secrets;
-    // Planning refuses a generated secret that somebody else owns.
-    if secrets
-        .iter()
-        .any(|secret| owns_secret(&owner, secret) || generated.contains(secret.name.as_str()))
-    {
-        return Ok(());
-    }
     let services = manager.api.list_services(v1::ListRequest {}).await?.into_inner().services;
-    if services.iter().any(|service| is_in(service, project)) {
-        return Ok(());
+    // Planning refuses a generated secret that somebody else owns.
+    let is_known = services.iter().any(|service| is_in(service, project))
+        || secrets
+            .iter()
+            .any(|secret| owns_secret(&owner, secret) || generated.contains(secret.name.as_str()));
+    if is_known {
+        return renamed_key(model, &secrets, &services)
+            .map_or(Ok(()), |doubt| ask(project, &doubt));
     }
 
     let definitions = config["services"].as_object().into_iter().flat_map(Map::values);
     let data = first_data(session, config, definitions).await?;
     // With -p and no shared data, a second copy is intended.
     let predecessor = if data.is_some() || resolver.command_line.value(PROJECT).is_none() {
-        let names = projects_with_keys(project, &generated, &secrets);
-        find_predecessor(session, &resolver.project_dir(), names, &services).await?
+        let dir = resolver.project_dir();
+        let mut names = projects_with_keys(project, &generated, &secrets);
+        names.retain(|name| !has_other_directory(name, &dir, &secrets));
+        find_predecessor(session, &dir, names, &services).await?
     } else {
         None
     };
@@ -82,8 +85,9 @@ pub(super) async fn confirm(
                 refuse_second_server(session, config, model, &old.name).await?;
             }
             format!(
-                "seems to be project {0} under a new name, but gets new values for {names}. To keep \
-                 the old values and volumes, set 'name: {0}' at the top of the compose file; see {GUIDE}",
+                "seems to be project {0} under a new name, but gets new values for {names}. That is \
+                 right for a new project. If it is {0}, take it down, and set 'name: {0}' at the top \
+                 of the compose file to keep the old values and volumes; see {GUIDE}",
                 old.name
             )
         }
@@ -93,12 +97,55 @@ pub(super) async fn confirm(
         ),
         (None, None) => return Ok(()),
     };
+    ask(project, &doubt)
+}
+
+fn ask(project: &str, doubt: &str) -> Result<(), Failure> {
     let mut console = Console::stdio();
     if console.is_interactive() {
         return prompt::confirm(&mut console, &format!("Project {project} {doubt}."));
     }
     console.warn(&format!("project {project} {doubt}"));
     Ok(())
+}
+
+/// Describes a file whose secret is about to be replaced by a newly generated one.
+fn renamed_key(
+    model: &ProjectModel,
+    secrets: &[v1::SecretInfo],
+    services: &[v1::ServiceInfo],
+) -> Option<String> {
+    let owner = Owner::Project(model.name.clone());
+    let exists = |name: &str| {
+        let names = candidates(&owner, name);
+        secrets.iter().any(|secret| names.contains(&secret.name))
+    };
+    model.services.values().flatten().find_map(|service| {
+        let stored = services.iter().find(|stored| stored.name == service.name_in_keyhole)?;
+        let grants = &stored.spec.as_ref()?.grants;
+        let mut new_files = service.record.files.iter().filter(|file| {
+            service.sources.get(&file.secret) == Some(&ValueSource::Generated)
+                && !exists(&file.secret)
+        });
+        new_files.find_map(|file| {
+            let old = &grants.iter().find(|grant| grant.target == file.target)?.secret_name;
+            Some(format!(
+                "gets a new value in the file {}, because {} replaces {old}. If its data depends on \
+                 the old value, give the secret 'name: {old}'",
+                file.target, file.secret
+            ))
+        })
+    })
+}
+
+/// Whether a project still has a directory of its own. After `down`, no container tells that.
+fn has_other_directory(project: &String, own_dir: &Path, secrets: &[v1::SecretInfo]) -> bool {
+    let own_dir = fs::canonicalize(own_dir).ok();
+    secrets
+        .iter()
+        .filter(|secret| secret.labels.get(ADOPTED_LABEL) == Some(project))
+        .filter_map(|secret| fs::canonicalize(secret.labels.get(ORIGIN_LABEL)?).ok())
+        .any(|dir| Some(dir) != own_dir)
 }
 
 fn is_in(service: &v1::ServiceInfo, project: &String) -> bool {

@@ -250,7 +250,12 @@ impl ComposeProject {
             services.iter().flat_map(|(service, _)| &service.sources).collect();
         let mut secrets = Vec::new();
         for (name, source) in sources {
-            let path = source.path().unwrap_or_default().to_owned();
+            let (label, path) = match source {
+                ValueSource::Generated => {
+                    (new_keys::ORIGIN_LABEL, self.resolver.project_dir().display().to_string())
+                }
+                _ => (FILE_LABEL, source.path().unwrap_or_default().to_owned()),
+            };
             let kind = match source {
                 ValueSource::File(_) | ValueSource::Variable(_) => SecretKind::Value,
                 ValueSource::Template { inputs, .. } => {
@@ -261,7 +266,7 @@ impl ComposeProject {
             };
             secrets.push(WantedSecret {
                 name: name.clone(),
-                labels: [(FILE_LABEL.to_owned(), path)].into(),
+                labels: [(label.to_owned(), path)].into(),
                 access: values::access(name, source)?,
                 kind,
                 trigger,

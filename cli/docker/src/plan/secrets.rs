@@ -196,10 +196,8 @@ fn describe_secret_owner(secret: &v1::SecretInfo) -> Option<String> {
 fn labels_with_owner(owner: &Owner, wanted: &WantedSecret) -> BTreeMap<String, String> {
     let mut labels = wanted.labels.clone();
     if let Owner::Project(project) = owner {
-        if wanted.kind == SecretKind::Generated {
-            return [(ADOPTED_LABEL.to_owned(), project.clone())].into();
-        }
-        labels.insert(PROJECT_LABEL.to_owned(), project.clone());
+        let key = if wanted.kind == SecretKind::Generated { ADOPTED_LABEL } else { PROJECT_LABEL };
+        labels.insert(key.to_owned(), project.clone());
     }
     labels
 }
