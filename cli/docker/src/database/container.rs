@@ -149,7 +149,8 @@ impl DatabaseContainer<'_> {
         Failure::new(format!(
             "the administrator cannot log in to service {service}, so no role was changed ({}). \
              An existing volume keeps the credentials from its first start: set {variables} to \
-             match them, run 'docker compose stop {service}', and repeat this command",
+             match them ('keyhole secret rollback' undoes a rotation), run 'docker compose stop \
+             {service}', and repeat this command",
             error_line(output)
         ))
     }
