@@ -5,7 +5,7 @@
 //!
 //! - The mode is always octal.
 //! - Everything is checked when the secret is granted.
-//! - With `version=N`, the file always shows version N.
+//! - With `version=N`, the file always shows version N. `version=current` is the default.
 //! - `reads=` says how the programs use the file.
 //! - `window=` limits when the file can be opened.
 
@@ -93,7 +93,7 @@ pub enum GrantSpecError {
     #[error(transparent)]
     Mode(#[from] ModeError),
     /// The text after `version=` is not a whole number from 1 up.
-    #[error(transparent)]
+    #[error("{0}; for no pin, write version=current")]
     Version(#[from] VersionError),
     /// The text after `reads=` is not a known pattern.
     #[error(transparent)]
@@ -178,21 +178,24 @@ impl<'a> Fields<'a> {
     }
 }
 
-impl GrantSpec {
-    /// Whether a spec has `reads=` or `window=`, and leaves out the owner, the mode and the version.
-    pub fn sets_only_usage(text: &str) -> bool {
-        Fields::parse(text).is_ok_and(|fields| {
-            let file_settings = [fields.uid, fields.gid, fields.mode, fields.version];
-            fields.reads.or(fields.window).is_some() && file_settings.iter().all(Option::is_none)
-        })
-    }
-
-    pub fn sets_reads(text: &str) -> bool {
-        Fields::parse(text).is_ok_and(|fields| fields.reads.is_some())
-    }
+/// A grant with only the options that an operator has written.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct GrantEdit {
+    pub source: SecretName,
+    pub field: Option<String>,
+    /// The given or the default target.
+    pub target: Target,
+    pub is_target_given: bool,
+    pub uid: Option<u32>,
+    pub gid: Option<u32>,
+    pub mode: Option<FileMode>,
+    /// `Some(None)` for `version=current`.
+    pub pinned: Option<Option<Version>>,
+    pub reads: Option<ReadPattern>,
+    pub window: Option<Window>,
 }
 
-impl FromStr for GrantSpec {
+impl FromStr for GrantEdit {
     type Err = GrantSpecError;
 
     fn from_str(text: &str) -> Result<Self, GrantSpecError> {
@@ -206,14 +209,43 @@ impl FromStr for GrantSpec {
         Ok(Self {
             field: fields.field.map(str::to_owned),
             target: fields.target.unwrap_or(&name).parse()?,
-            uid: fields.uid.map_or(Ok(0), |text| parse_owner("uid", text))?,
-            gid: fields.gid.map_or(Ok(0), |text| parse_owner("gid", text))?,
-            mode: fields.mode.map_or(Ok(FileMode::DEFAULT), str::parse)?,
-            pinned: fields.version.map(str::parse).transpose()?,
-            reads: fields.reads.map_or(Ok(ReadPattern::Once), str::parse)?,
+            is_target_given: fields.target.is_some(),
+            uid: fields.uid.map(|text| parse_owner("uid", text)).transpose()?,
+            gid: fields.gid.map(|text| parse_owner("gid", text)).transpose()?,
+            mode: fields.mode.map(str::parse).transpose()?,
+            pinned: fields.version.map(parse_pin).transpose()?,
+            reads: fields.reads.map(str::parse).transpose()?,
             window: fields.window.map(str::parse).transpose()?,
             source,
         })
+    }
+}
+
+fn parse_pin(text: &str) -> Result<Option<Version>, VersionError> {
+    if text == "current" { Ok(None) } else { text.parse().map(Some) }
+}
+
+impl From<GrantEdit> for GrantSpec {
+    fn from(edit: GrantEdit) -> Self {
+        Self {
+            source: edit.source,
+            field: edit.field,
+            target: edit.target,
+            uid: edit.uid.unwrap_or(0),
+            gid: edit.gid.unwrap_or(0),
+            mode: edit.mode.unwrap_or(FileMode::DEFAULT),
+            pinned: edit.pinned.flatten(),
+            reads: edit.reads.unwrap_or(ReadPattern::Once),
+            window: edit.window,
+        }
+    }
+}
+
+impl FromStr for GrantSpec {
+    type Err = GrantSpecError;
+
+    fn from_str(text: &str) -> Result<Self, GrantSpecError> {
+        text.parse::<GrantEdit>().map(Self::from)
     }
 }
 

@@ -43,7 +43,7 @@ pub use bom::{strip_bom, strip_bom_str};
 pub use constraint::{Constraint, ConstraintError, NodeFacts};
 pub use delta::{AssignmentDelta, DeltaError};
 pub use diagnosis::Diagnosis;
-pub use grant::{GrantId, GrantSpec, GrantSpecError};
+pub use grant::{GrantEdit, GrantId, GrantSpec, GrantSpecError};
 pub use id::{ClusterId, ID_LEN, IdError, NodeId, SHORT_ID_LEN, SecretId, ServiceId, TaskId};
 pub use imported::ImportedVersions;
 pub use join_terms::{JoinTerms, time_argument};

@@ -131,6 +131,7 @@ impl Operator {
             reads: String::new(),
             window: None,
             field: None,
+            ..Default::default()
         });
         let request = v1::CreateServiceRequest {
             name: name.to_owned(),

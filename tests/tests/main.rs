@@ -33,6 +33,7 @@ mod disk_restore;
 mod docker;
 mod docker_oracle;
 mod docs;
+mod edits;
 mod env_readers;
 mod failover;
 mod fallback;

@@ -4,6 +4,7 @@
 mod apply;
 mod change;
 mod file;
+mod grant_edits;
 mod show;
 mod window;
 
@@ -229,6 +230,7 @@ fn parse_grant(text: &str) -> Result<v1::GrantInput, Failure> {
         pinned: spec.pinned.map_or(0, |version| version.get()),
         reads: spec.reads.to_record(),
         window: spec.window.map(keyhole_domain::Window::seconds),
+        replaces: false,
     })
 }
 

@@ -7,12 +7,12 @@ use keyhole_client::manager::{ManagerClient, failure_about, object_request};
 use keyhole_client::options::global::GlobalOptions;
 use keyhole_client::options::labels::{self, Label};
 use keyhole_client::options::update::{self, UpdateOptions};
-use keyhole_domain::{GrantSpec, OnRotate, OnRotateError, PodPattern, min_level};
+use keyhole_domain::{OnRotate, OnRotateError, PodPattern, min_level};
 use keyhole_proto::v1;
 use keyhole_terminal::console::Console;
 use keyhole_terminal::failure::Failure;
 
-use super::{parse_constraints, parse_grants};
+use super::{grant_edits, parse_constraints, parse_grants};
 use crate::secret::{WaitOptions, remedy};
 
 const SPEC_HELP: &str =
@@ -69,7 +69,7 @@ pub struct ServiceCreateArgs {
 /// Arguments of `keyhole service update`.
 #[derive(Debug, Args)]
 pub struct ServiceUpdateArgs {
-    /// Grant a secret: NAME, or source=,target=,uid=,gid=,mode=[,field=,version=N,reads=,window=]
+    /// Grant a secret, or change the given options of its file: NAME, or source=,target=,uid=,gid=,mode=[,field=,version=N,reads=,window=]
     #[arg(long, value_name = "SPEC")]
     secret_add: Vec<String>,
     /// Revoke a secret, by name, id or target; applied before --secret-add
@@ -246,7 +246,11 @@ impl ServiceUpdateArgs {
             let found = fetch_service(&mut manager, &request.service).await?;
             request.update = self.update.applied_to(found.spec.and_then(|spec| spec.update));
         }
-        keep_file_settings(&mut manager, &self.secret_add, &mut request).await?;
+        let mut warnings = Vec::new();
+        if !self.secret_add.is_empty() {
+            let found = fetch_service(&mut manager, &request.service).await?;
+            warnings = grant_edits::merge(&found, &self.secret_add, &mut request)?;
+        }
 
         let changed = manager
             .api
@@ -254,6 +258,7 @@ impl ServiceUpdateArgs {
             .await
             .map_err(failure_about(&self.service))?
             .into_inner();
+        warnings.iter().for_each(|warning| console.warn(warning));
         print_warnings(console, &changed);
         console.line(&changed.name)?;
         self.wait
@@ -312,57 +317,6 @@ async fn require_level(
         manager.require_level(min_level::WINDOWS, "window=").await?;
     }
     Ok(())
-}
-
-/// A `--secret-add` that only sets `reads=` or `window=` on an existing grant keeps its other options.
-async fn keep_file_settings(
-    manager: &mut ManagerClient,
-    specs: &[String],
-    request: &mut v1::UpdateServiceRequest,
-) -> Result<(), Failure> {
-    if !specs.iter().any(|spec| GrantSpec::sets_only_usage(spec)) {
-        return Ok(());
-    }
-    let service = fetch_service(manager, &request.service).await?;
-    let mut existing = service.spec.unwrap_or_default().grants;
-    existing.retain(|grant| {
-        let names = [&grant.secret_name, &grant.secret_id, &grant.field_source];
-        !request.secret_rm.iter().any(|removed| names.contains(&removed))
-    });
-    for (spec, added) in specs.iter().zip(&mut request.secret_add) {
-        if GrantSpec::sets_only_usage(spec)
-            && let Some(grant) = existing
-                .iter()
-                .find(|grant| has_source(grant, added) && grant.target == added.target)
-        {
-            added.uid = grant.uid;
-            added.gid = grant.gid;
-            added.mode = grant.mode;
-            added.pinned = grant.pinned;
-            if !GrantSpec::sets_reads(spec) {
-                added.reads.clone_from(&grant.reads);
-            }
-        } else if added.window.is_some()
-            && !spec.to_ascii_lowercase().contains("target=")
-            && let Some(grant) = existing
-                .iter()
-                .find(|grant| has_source(grant, added) && grant.target != added.target)
-        {
-            return Err(Failure::new(format!(
-                "the service has {} as the file {1}, which would not get this window; add \
-                 target={1}",
-                added.source, grant.target
-            )));
-        }
-    }
-    Ok(())
-}
-
-fn has_source(grant: &v1::GrantInfo, added: &v1::GrantInput) -> bool {
-    match added.field {
-        Some(_) => grant.field == added.field && grant.field_source == added.source,
-        None => grant.secret_name == added.source,
-    }
 }
 
 fn print_warnings(console: &mut Console, changed: &v1::ServiceChanged) {

@@ -31,7 +31,7 @@ pub(super) fn merge(
                 let changed = old.access.differences(file.access);
                 let access = FileAccess::from_grant(current).overlay(file.access, changed);
                 if !access.same_readers(file.access) {
-                    merged.warnings.push(access_warning(service, file, current, access));
+                    merged.warnings.push(access_warning(service, file, access));
                 }
                 let mut grant = with_access(current.clone(), access);
                 if file.reads != old.reads && (file.reads.is_some() || old.same_reads(current)) {
@@ -130,6 +130,7 @@ pub(super) fn to_grant_input(grant: &v1::GrantInfo) -> v1::GrantInput {
         reads: grant.reads.clone(),
         window: Some(grant.window),
         field,
+        ..Default::default()
     }
 }
 
@@ -148,24 +149,13 @@ fn with_access(grant: v1::GrantInfo, FileAccess { uid, gid, mode }: FileAccess) 
     v1::GrantInfo { uid, gid, mode, ..grant }
 }
 
-fn access_warning(
-    service: &str,
-    file: &WantedFile,
-    grant: &v1::GrantInfo,
-    kept: FileAccess,
-) -> String {
+fn access_warning(service: &str, file: &WantedFile, kept: FileAccess) -> String {
     let FileAccess { uid, gid, mode } = kept;
-    let pinned =
-        if grant.pinned == 0 { String::new() } else { format!(",version={}", grant.pinned) };
-    let reads =
-        if grant.reads.is_empty() { String::new() } else { format!(",reads={}", grant.reads) };
-    let window = grant_window(grant).map(|window| format!(",window={window}")).unwrap_or_default();
     format!(
         "service {service} keeps {} with owner {uid}:{gid} and mode {mode:04o}, which differ from \
          Docker's settings; to apply Docker's settings, run 'keyhole service update {service} \
-         --secret-rm {} --secret-add {}{pinned}{reads}{window}'",
+         --secret-add {}'",
         file.target,
-        grant.secret_name,
         grant_option(file)
     )
 }

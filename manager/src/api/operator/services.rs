@@ -183,6 +183,7 @@ fn grant_args(input: &v1::GrantInput) -> GrantArgs<'_> {
         pinned: Version::new(input.pinned),
         reads: &input.reads,
         window_seconds: input.window,
+        replaces: input.replaces,
     }
 }
 
