@@ -406,7 +406,7 @@ fn revoking_files_from_running_tasks_needs_confirmation() {
     std::fs::write(&file, "name = 'shop'\n[services.other]").unwrap();
     let prune = format!("service apply --prune -f {}", file.display());
     assert!(
-        cluster.keyhole(prune.split(' ').chain(["--dry-run"])).stderr.contains("has running tasks")
+        cluster.keyhole(prune.split(' ').chain(["--dry-run"])).stderr.contains("loses its files")
     );
     let deny = "cluster update --unconstrained deny";
     let of_web = "1 task of service web loses its files now. Continue? [y/N] ";
@@ -468,6 +468,34 @@ fn label_changes_that_revoke_files_need_confirmation() {
     assert_eq!(task.text(machine.secret_path("pw")), Ok("one".into()));
     assert_eq!(update("--label-rm zone", "y\n"), (true, true));
     machine.wait_until("the file to go", || task.text(machine.secret_path("pw")).is_err());
+}
+
+#[test]
+#[ignore = "needs root"]
+fn side_effects_of_a_services_change_need_confirmation() {
+    let machine = Machine::start();
+    let cluster = &machine.cluster;
+    let _task = machine.web("one");
+    machine.update("web", &["--secret-add", "source=pw,target=copy"]);
+    let file = cluster.test_env().dir().join("services.toml");
+    std::fs::write(&file, "[services.web]\nsecrets = ['pw']").unwrap();
+    let before = cluster.ok(["service", "export"]);
+    for (words, loss) in [
+        ("service rollback web", "1 task of service web loses copy now"),
+        (&format!("service apply -f {}", file.display()), "loses copy now"),
+        ("service update web --constraint-add node.hostname==other", "loses its files now: node"),
+        ("service update web --pods-add shop/web", "loses its files now: service web is only"),
+    ] {
+        let (shown, done) = run_with_confirmation(cluster, words, "n\n");
+        assert!(!done && shown.contains(loss), "{words}: {shown}");
+        assert_eq!(cluster.ok(["service", "export"]), before);
+        let script = cluster.keyhole(words.split(' '));
+        assert!(script.code == 0 && script.stderr.contains(loss), "{words}: {script:?}");
+        assert!(run_with_confirmation(cluster, "service rollback web", "").1);
+    }
+    for options in ["--constraint-add node.hostname!=other", "--secret-rm pw --pods-add shop/web"] {
+        assert!(run_with_confirmation(cluster, &format!("service update web {options}"), "").1);
+    }
 }
 
 #[test]

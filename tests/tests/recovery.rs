@@ -134,7 +134,7 @@ async fn check(cluster: &Cluster, member: &FakeNode, model: &Shared) -> usize {
     let names: Vec<&str> = services.iter().map(String::as_str).collect();
     let files = member.files(&names, operator.manager()).await.expect("an assignment");
     for service in services {
-        let service = v1::ObjectRequest { object: service };
+        let service = v1::RemoveServiceRequest { object: service, ..Default::default() };
         operator.api.clone().remove_service(service).await.expect("it is removed");
     }
     assert_eq!(files.len(), kept.len(), "every kept version is handed out");

@@ -15,7 +15,7 @@ use keyhole_domain::{Constraint, GrantSpec};
 use keyhole_proto::v1;
 use keyhole_terminal::console::{Console, for_each};
 use keyhole_terminal::failure::Failure;
-use keyhole_terminal::prompt::confirm;
+use keyhole_terminal::prompt::send_confirmed;
 use keyhole_terminal::task_table::{PsOptions, TaskTable};
 
 use super::secret::remedy::{suggest_secrets, suggest_services};
@@ -147,70 +147,28 @@ impl ServicePsArgs {
 
 impl ServiceRmArgs {
     async fn run(self, global: &GlobalOptions, console: &mut Console) -> Result<(), Failure> {
-        if !self.force && console.is_interactive() {
-            self.confirm_removal(global, console).await?;
-        }
         let mut manager = ManagerClient::connect(global).await?;
+        let mut send = async |name: &str, ask: bool| {
+            let ask_about = if ask { self.services.clone() } else { Vec::new() };
+            let request = v1::RemoveServiceRequest { object: name.to_owned(), ask_about };
+            manager.api.remove_service(request).await.map_err(suggest_services)
+        };
+        // The first request asks about all services. Only a "no" spares the others.
+        let send_first = async |ask| match send(&self.services[0], ask).await {
+            Err(failure) if failure.question().is_some() => Err(failure),
+            outcome => Ok(Some(outcome)),
+        };
+        let mut first = send_confirmed(console, self.force, send_first).await?;
         let remove = async |console: &mut Console, name: &str| {
-            let removed = manager
-                .api
-                .remove_service(object_request(name))
-                .await
-                .map_err(suggest_services)?
-                .into_inner();
+            let removed = match first.take() {
+                Some(outcome) => outcome?.into_inner(),
+                None => send(name, false).await?.into_inner(),
+            };
             removed.warnings.iter().for_each(|warning| console.warn(warning));
             console.line(&removed_name(removed, name))
         };
         let (_, outcome) = for_each(console, &self.services, remove).await;
         outcome
-    }
-
-    async fn confirm_removal(
-        &self,
-        global: &GlobalOptions,
-        console: &mut Console,
-    ) -> Result<(), Failure> {
-        let mut manager = ManagerClient::connect(global).await?;
-        let mut services: Vec<v1::ServiceInfo> = Vec::new();
-        for name in &self.services {
-            // The removal itself reports a service that does not exist.
-            if let Ok(found) = manager.api.inspect_service(object_request(name)).await {
-                services.push(found.into_inner());
-            }
-        }
-        services.sort_by(|a, b| a.id.cmp(&b.id));
-        services.dedup_by(|a, b| a.id == b.id);
-        match file_loss_warning(&services) {
-            Some(warning) => confirm(console, &warning),
-            None => Ok(()),
-        }
-    }
-}
-
-/// A warning about the running tasks that would lose their files without these services. `None` if
-/// no task has files.
-pub(crate) fn file_loss_warning(services: &[v1::ServiceInfo]) -> Option<String> {
-    let losing: Vec<_> = services
-        .iter()
-        .filter(|service| {
-            service.running > 0 && service.spec.as_ref().is_some_and(|spec| !spec.grants.is_empty())
-        })
-        .collect();
-    let names: Vec<_> = losing.iter().map(|service| service.name.as_str()).collect();
-    let noun = match names.len() {
-        0 => return None,
-        1 => "service",
-        _ => "services",
-    };
-    let tasks = losing.iter().map(|service| u64::from(service.running)).sum();
-    Some(tasks_lose_files(tasks, &format!("of {noun} {}", names.join(", "))))
-}
-
-/// For example "2 tasks on node alpha lose their files now."
-pub(crate) fn tasks_lose_files(tasks: u64, which: &str) -> String {
-    match tasks {
-        1 => format!("1 task {which} loses its files now."),
-        _ => format!("{tasks} tasks {which} lose their files now."),
     }
 }
 

@@ -322,7 +322,8 @@ impl<'a> Reconciler<'a> {
                 api.update_service(request).await?;
             }
             PlanStep::RemoveService { id } => {
-                if_found(api.remove_service(object_request(&id)).await)?;
+                let request = v1::RemoveServiceRequest { object: id, ..Default::default() };
+                if_found(api.remove_service(request).await)?;
             }
         }
         Ok(())

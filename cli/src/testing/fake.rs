@@ -501,10 +501,15 @@ impl Operator for FakeManager {
     }
 
     async fn open_window(&self, request: Request<ObjectRequest>) -> RpcResult<ServiceChanged> {
-        self.rollback_service(request).await
+        let object = request.into_inner().object;
+        self.rollback_service(Request::new(RollbackServiceRequest { object, ..Default::default() }))
+            .await
     }
 
-    async fn rollback_service(&self, request: Request<ObjectRequest>) -> RpcResult<ServiceChanged> {
+    async fn rollback_service(
+        &self,
+        request: Request<RollbackServiceRequest>,
+    ) -> RpcResult<ServiceChanged> {
         match request.into_inner().object.as_str() {
             "future" => Err(Status::unimplemented("")),
             name => Ok(Response::new(ServiceChanged {
@@ -515,7 +520,7 @@ impl Operator for FakeManager {
         }
     }
 
-    async fn remove_service(&self, request: Request<ObjectRequest>) -> RpcResult<Removed> {
+    async fn remove_service(&self, request: Request<RemoveServiceRequest>) -> RpcResult<Removed> {
         let name = request.into_inner().object;
         self.record(format!("rm {name}"));
         Ok(removed('s', &name))
@@ -664,6 +669,7 @@ impl Operator for FakeManager {
 
     async fn cluster_status(&self, _: Request<ClusterStatusRequest>) -> RpcResult<ClusterInfo> {
         Ok(Response::new(ClusterInfo {
+            warnings: Vec::new(),
             has_group_tokens: false,
             id: id('c'),
             incarnation: 1,

@@ -34,7 +34,7 @@ pub fn confirm(console: &mut Console, loss: &str) -> Result<(), Failure> {
     }
 }
 
-/// Sends a request that writes values. `send` gets the request's field `ask`. If the manager answers with
+/// Sends a request for a change. `send` gets the request's field `ask`. If the manager answers with
 /// a question, and the operator confirms, the request is sent again.
 pub async fn send_confirmed<T>(
     console: &mut Console,

@@ -3,7 +3,7 @@
 use keyhole_domain::{SERVICE_FILE_LABEL, ServiceId, ServiceName};
 use keyhole_state::plan::service_spec::ServiceArgs;
 use keyhole_state::plan::service_warnings::constraint_warnings;
-use keyhole_state::{LookupIntent, ScopedState, Service, ServiceChange, ServiceRequest, State};
+use keyhole_state::{LookupIntent, ScopedState, Service, ServiceChange, ServiceRequest};
 
 use crate::audit::{ChangeKind, service_changes};
 
@@ -70,7 +70,7 @@ impl ServiceFile<'_> {
         }
         if self.prune {
             for service in scoped.services().filter(|service| self.is_orphan(service)) {
-                let (change, diff) = plan_removal(scoped.state, service);
+                let (change, diff) = plan_removal(service);
                 plan.changes.push(change);
                 plan.diffs.push(diff);
             }
@@ -173,23 +173,25 @@ fn resolve_spec(
     Ok((spec, new_fields))
 }
 
-fn plan_removal(state: &State, service: &Service) -> (ServiceChange, ServiceDiff) {
+fn plan_removal(service: &Service) -> (ServiceChange, ServiceDiff) {
     let name = service.name.clone();
-    let mut warnings = Vec::new();
-    if !service.spec.grants.is_empty()
-        && state.tasks_of_service(service.id).running().next().is_some()
-    {
-        warnings.push(format!("service {name} has running tasks, which lose their secrets"));
-    }
     let change =
         ServiceChange { id: service.id, name: name.clone(), expected: service.index, spec: None };
-    (change, ServiceDiff { name, kind: DiffKind::Removed, differences: Vec::new(), warnings })
+    (
+        change,
+        ServiceDiff {
+            name,
+            kind: DiffKind::Removed,
+            differences: Vec::new(),
+            warnings: Vec::new(),
+        },
+    )
 }
 
 #[cfg(test)]
 mod tests {
     use keyhole_state::plan::service_spec::GrantArgs;
-    use keyhole_state::{Command, Scope};
+    use keyhole_state::{Command, Scope, State};
 
     use super::DiffKind::{Created, Removed, Unchanged, Updated};
     use super::*;

@@ -6,7 +6,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
 use keyhole_domain::{
-    AssignedGrant, AssignedTask, Assignment, Constraint, Labels, NodeId, Pod, SecretId, ServiceId,
+    AssignedGrant, AssignedTask, Assignment, Constraint, NodeId, Pod, SecretId, ServiceId,
     ValueKey, min_level,
 };
 use parking_lot::Mutex;
@@ -78,25 +78,20 @@ impl State {
         else {
             return TaskAdmission::Ended;
         };
-        let refusal = self
-            .refusal(service, node)
-            .or_else(|| pod_refusal(service, node, task.pod.as_ref(), self.level))
-            .or_else(|| task.waits_for_node.then(|| PAUSED_REASON.to_owned()));
-        refusal.map_or(TaskAdmission::Admitted, TaskAdmission::Rejected)
+        self.task_refusal(task, service, node)
+            .map_or(TaskAdmission::Admitted, TaskAdmission::Rejected)
     }
 
-    /// How many running tasks of a node would lose their files if the node had these labels.
-    pub fn tasks_losing_files(&self, node: &Node, labels: &Labels) -> usize {
-        let changed = Node { labels: labels.clone(), ..node.clone() };
-        self.tasks_of_node(node.id)
-            .running()
-            .filter_map(|task| self.services.get(&task.service))
-            .filter(|service| {
-                service.live_grants().next().is_some()
-                    && self.refusal(service, node).is_none()
-                    && self.refusal(service, &changed).is_some()
-            })
-            .count()
+    /// Why a running task would get no files with this service and node.
+    pub(crate) fn task_refusal(
+        &self,
+        task: &Task,
+        service: &Service,
+        node: &Node,
+    ) -> Option<String> {
+        self.refusal(service, node)
+            .or_else(|| pod_refusal(service, node, task.pod.as_ref(), self.level))
+            .or_else(|| task.waits_for_node.then(|| PAUSED_REASON.to_owned()))
     }
 
     /// A constraint that no node meets, which suggests a typo. `None` while the cluster has no

@@ -6,6 +6,7 @@
 
 pub mod apply;
 pub mod canary;
+pub mod file_loss;
 pub mod key_pairs;
 pub mod labels;
 pub mod results;

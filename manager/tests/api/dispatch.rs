@@ -33,7 +33,7 @@ async fn a_node_gets_its_tasks_values_and_a_rotation_within_a_second() {
     assert_eq!(grant(&first), grant(&second), "a rotation is no new grant");
     rotate(&mut operator, "other", b"still not").await.unwrap();
     stream.assert_silent().await;
-    operator.remove_service(object("web")).await.unwrap();
+    operator.remove_service(service_removal("web")).await.unwrap();
     let last = stream.next().await.unwrap();
     assert!(last.tasks.is_empty() && last.values.is_empty());
 }

@@ -107,7 +107,11 @@ async fn every_kind_of_refusal_has_its_code() {
     let short = v1::UpdateClusterRequest { certificate_seconds: Some(9), ..Default::default() };
     refused(operator.update_cluster(short).await, Code::InvalidArgument, "9 s");
     refused(operator.inspect_node(object("n")).await, Code::NotFound, "node n not found");
-    refused(operator.rollback_service(object("web")).await, Code::FailedPrecondition, "previous");
+    refused(
+        operator.rollback_service(service_rollback("web")).await,
+        Code::FailedPrecondition,
+        "previous",
+    );
 }
 
 #[tokio::test(flavor = "multi_thread")]
@@ -243,7 +247,7 @@ async fn a_service_update_removes_before_adding_and_reports_missing_entries() {
         ..Default::default()
     };
     refused(operator.update_service(unmet).await, Code::NotFound, "node.hostname==x");
-    operator.rollback_service(object("web")).await.unwrap();
+    operator.rollback_service(service_rollback("web")).await.unwrap();
     let back = operator.inspect_service(object("web")).await.unwrap().into_inner();
     assert_eq!(targets(&back.spec.unwrap()), ["b", "tls/key"]);
     let racing = (0..5).map(|n| {
@@ -260,7 +264,10 @@ async fn a_service_update_removes_before_adding_and_reports_missing_entries() {
     }
     let labelled = operator.inspect_service(object("web")).await.unwrap().into_inner();
     assert_eq!(labelled.spec.unwrap().labels.len(), 6);
-    assert_eq!(operator.remove_service(object("web")).await.unwrap().into_inner().id, created.id);
+    assert_eq!(
+        operator.remove_service(service_removal("web")).await.unwrap().into_inner().id,
+        created.id
+    );
 }
 
 #[tokio::test(flavor = "multi_thread")]
@@ -286,7 +293,7 @@ async fn labels_of_secrets_and_nodes_change_and_availability_too() {
         label_add: add.clone(),
         label_rm: vec![],
         availability: v1::Availability::Drain.into(),
-        spare_tasks: false,
+        ..Default::default()
     };
     let info = operator.update_node(update).await.unwrap().into_inner();
     assert_eq!((info.id, info.labels), (node.id, add));

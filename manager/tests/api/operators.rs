@@ -182,8 +182,8 @@ async fn a_scope_shows_and_changes_its_own_names_only() {
         refused(ann.remove_secret(remove_request(text)).await, Code::NotFound, &nothing);
         refused(ann.inspect_service(object(text)).await, Code::NotFound, &nothing);
         refused(ann.service_tasks(object(text)).await, Code::NotFound, &nothing);
-        refused(ann.rollback_service(object(text)).await, Code::NotFound, &nothing);
-        refused(ann.remove_service(object(text)).await, Code::NotFound, &nothing);
+        refused(ann.rollback_service(service_rollback(text)).await, Code::NotFound, &nothing);
+        refused(ann.remove_service(service_removal(text)).await, Code::NotFound, &nothing);
         let watch = v1::WatchDeliveryRequest {
             revision: None,
             secrets: vec![text.into()],
@@ -206,7 +206,7 @@ async fn a_scope_shows_and_changes_its_own_names_only() {
     };
     let granted = "a secret that service web grants or granted before is not in the scope";
     refused(ann.update_service(nodes).await, Code::PermissionDenied, granted);
-    refused(ann.remove_service(object("web")).await, Code::PermissionDenied, granted);
+    refused(ann.remove_service(service_removal("web")).await, Code::PermissionDenied, granted);
 
     let over = Some(&exporter);
     let value = |value| v1::CreateSecretRequest {

@@ -73,7 +73,7 @@ async fn only_previous_specs_forget_a_secret_and_their_services_are_named() {
     let now = info(&mut operator, "web").await;
     assert_eq!((&now.spec, &now.previous), (&web.spec, &web.spec), "also the files are the same");
     assert_eq!(info(&mut operator, "other").await, other, "it can still be rolled back");
-    operator.rollback_service(object("other")).await.unwrap();
+    operator.rollback_service(service_rollback("other")).await.unwrap();
 }
 
 #[tokio::test(flavor = "multi_thread")]
@@ -91,7 +91,7 @@ async fn a_refused_removal_keeps_all_previous_specs() {
     refused(remove(&mut operator, "one").await, Code::FailedPrecondition, "api");
     assert_eq!(info(&mut operator, "web").await, web, "api still has the secret");
 
-    operator.remove_service(object("api")).await.unwrap();
+    operator.remove_service(service_removal("api")).await.unwrap();
     let pinned = v1::GrantInput { pinned: 1, ..grant("one") };
     let request = v1::CreateServiceRequest {
         name: "pins".into(),
@@ -121,7 +121,7 @@ async fn forgetting_a_previous_spec_needs_permission_to_update_the_service() {
     let web = info(&mut root, "web").await;
     refused(remove(&mut ann, "web-1").await, Code::FailedPrecondition, "web, 1 out of your scope");
     assert_eq!(info(&mut root, "web").await, web);
-    root.remove_service(object("api_1")).await.unwrap();
+    root.remove_service(service_removal("api_1")).await.unwrap();
 
     // The service also has a secret that Ann may not see, so she may not update it.
     let request = v1::UpdateServiceRequest {

@@ -290,6 +290,14 @@ pub(crate) fn object(name: &str) -> v1::ObjectRequest {
     v1::ObjectRequest { object: name.to_owned() }
 }
 
+pub(crate) fn service_rollback(name: &str) -> v1::RollbackServiceRequest {
+    v1::RollbackServiceRequest { object: name.to_owned(), ..Default::default() }
+}
+
+pub(crate) fn service_removal(name: &str) -> v1::RemoveServiceRequest {
+    v1::RemoveServiceRequest { object: name.to_owned(), ..Default::default() }
+}
+
 /// Removes a secret that no spec of a service has.
 pub(crate) fn remove_request(secret: &str) -> v1::RemoveSecretRequest {
     v1::RemoveSecretRequest { secret: secret.to_owned(), forget_previous: false }

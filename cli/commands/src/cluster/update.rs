@@ -8,11 +8,10 @@ use keyhole_client::options::global::GlobalOptions;
 use keyhole_proto::v1;
 use keyhole_terminal::console::Console;
 use keyhole_terminal::failure::Failure;
-use keyhole_terminal::prompt::confirm;
+use keyhole_terminal::prompt::{confirm, send_confirmed};
 use keyhole_terminal::text::size;
 
 use crate::cluster::lock;
-use crate::service::file_loss_warning;
 
 /// Whether nodes may run services that have no constraint.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, ValueEnum)]
@@ -67,8 +66,9 @@ impl ClusterUpdateArgs {
                  --level",
             ));
         }
-        if !self.force && console.is_interactive() {
-            self.confirm_losses(global, console).await?;
+        let mut manager = ManagerClient::connect(global).await?;
+        if self.forget_former_ca && !self.force && console.is_interactive() {
+            confirm_lockout(&mut manager, console).await?;
         }
 
         let unconstrained = match self.unconstrained {
@@ -83,9 +83,13 @@ impl ClusterUpdateArgs {
             forget_former_cas: self.forget_former_ca,
             autolock: self.autolock,
             level: self.level.unwrap_or(0),
+            ask: false,
         };
-        let mut manager = ManagerClient::connect(global).await?;
-        let cluster = manager.api.update_cluster(request).await?.into_inner();
+        let send = async |ask| {
+            Ok(manager.api.update_cluster(v1::UpdateClusterRequest { ask, ..request }).await?)
+        };
+        let cluster = send_confirmed(console, self.force, send).await?.into_inner();
+        cluster.warnings.iter().for_each(|warning| console.warn(warning));
         // A manager before 0.2 ignores the request for a level.
         if self.level.is_some_and(|level| cluster.level < level) {
             return Err(Failure::new(
@@ -100,37 +104,18 @@ impl ClusterUpdateArgs {
             Some(false) | None => Ok(()),
         }
     }
+}
 
-    /// Asks for confirmation if running tasks would lose files, or members would be locked out.
-    async fn confirm_losses(
-        &self,
-        global: &GlobalOptions,
-        console: &mut Console,
-    ) -> Result<(), Failure> {
-        let mut losses = Vec::new();
-        if self.unconstrained == Some(Unconstrained::Deny) {
-            let mut manager = ManagerClient::connect(global).await?;
-            let mut services =
-                manager.api.list_services(v1::ListRequest {}).await?.into_inner().services;
-            services.retain(|service| {
-                service
-                    .spec
-                    .as_ref()
-                    .is_some_and(|spec| spec.constraints.is_empty() && spec.pods.is_empty())
-            });
-            losses.extend(file_loss_warning(&services));
-        }
-        if self.forget_former_ca {
-            let mut manager = ManagerClient::connect(global).await?;
-            let cluster = manager.api.cluster_status(v1::ClusterStatusRequest {}).await?;
-            let cluster = cluster.get_ref();
-            // 0 means that no previous CA is trusted any more, so nobody loses anything.
-            if cluster.former_cas_until != 0 && cluster.former_certificates > 0 {
-                losses.push(lockout_warning(cluster.former_certificates));
-            }
-        }
-        if losses.is_empty() { Ok(()) } else { confirm(console, &losses.join(" ")) }
+async fn confirm_lockout(
+    manager: &mut ManagerClient,
+    console: &mut Console,
+) -> Result<(), Failure> {
+    let cluster = manager.api.cluster_status(v1::ClusterStatusRequest {}).await?.into_inner();
+    // 0 means that no previous CA is trusted any more, so nobody loses anything.
+    if cluster.former_cas_until != 0 && cluster.former_certificates > 0 {
+        confirm(console, &lockout_warning(cluster.former_certificates))?;
     }
+    Ok(())
 }
 
 /// Says how many members have only a certificate of a previous root CA.

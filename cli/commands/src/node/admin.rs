@@ -8,15 +8,13 @@ use keyhole_domain::time_argument;
 use keyhole_proto::v1;
 use keyhole_terminal::console::{Console, for_each};
 use keyhole_terminal::failure::Failure;
-use keyhole_terminal::prompt::confirm;
+use keyhole_terminal::prompt::send_confirmed;
 use keyhole_terminal::render::datum::Datum;
 use keyhole_terminal::render::filter::{Filter, FilterSubject};
 use keyhole_terminal::render::inspect::{InspectFormat, InspectOptions, pretty_lines, pretty_list};
 use keyhole_terminal::render::listing::{Columns, ListOptions, Listing, cell};
 use keyhole_terminal::task_table::{PsOptions, TaskTable};
 use keyhole_terminal::text::{natural, time};
-
-use crate::service::tasks_lose_files;
 
 pub(super) static COLUMNS: Columns = Columns {
     headings: &[
@@ -264,59 +262,23 @@ impl NodeUpdateArgs {
                 "nothing to update: give --label-add, --label-rm or --availability",
             ));
         }
-        let is_drain = self.availability == Some(Availability::Drain);
-        if is_drain && !self.force && console.is_interactive() {
-            confirm_drain(&self.node, global, console).await?;
-        }
-
         let availability = self.availability.map(Availability::to_proto).unwrap_or_default();
-        let mut request = v1::UpdateNodeRequest {
+        let request = v1::UpdateNodeRequest {
             node: self.node.clone(),
             label_add: labels::to_map(&self.label_add)?,
             label_rm: self.label_rm,
             availability: availability.into(),
-            spare_tasks: !self.force && !is_drain && console.is_interactive(),
+            ..Default::default()
         };
         let mut manager = ManagerClient::connect(global).await?;
-        let mut changed =
-            manager.api.update_node(request.clone()).await.map_err(failure_about(&self.node))?;
-        if let losing @ 1.. = changed.get_ref().spared_tasks {
-            confirm(console, &tasks_lose_files(losing.into(), &format!("on node {}", self.node)))?;
-            request.spare_tasks = false;
-            changed = manager.api.update_node(request).await.map_err(failure_about(&self.node))?;
-        }
-        console.line(&changed.get_ref().hostname)
+        let send = async |ask| {
+            let request = v1::UpdateNodeRequest { ask, ..request.clone() };
+            manager.api.update_node(request).await.map_err(failure_about(&self.node))
+        };
+        let changed = send_confirmed(console, self.force, send).await?.into_inner();
+        changed.warnings.iter().for_each(|warning| console.warn(warning));
+        console.line(&changed.hostname)
     }
-}
-
-/// Asks whether to continue if running tasks of the node have files.
-async fn confirm_drain(
-    node: &str,
-    global: &GlobalOptions,
-    console: &mut Console,
-) -> Result<(), Failure> {
-    let mut manager = ManagerClient::connect(global).await?;
-    let tasks = manager
-        .api
-        .node_tasks(object_request(node))
-        .await
-        .map_err(failure_about(node))?
-        .into_inner()
-        .tasks;
-    let services = manager.api.list_services(v1::ListRequest {}).await?.into_inner().services;
-    let losing = tasks.iter().filter(|task| has_files(task, &services)).count();
-    if losing == 0 {
-        return Ok(());
-    }
-    confirm(console, &tasks_lose_files(losing as u64, &format!("on node {node}")))
-}
-
-fn has_files(task: &v1::TaskInfo, services: &[v1::ServiceInfo]) -> bool {
-    let service = services.iter().find(|service| service.id == task.service_id);
-    let spec = service.and_then(|service| service.spec.as_ref());
-    task.ended_at == 0
-        && task.state != "Rejected"
-        && spec.is_some_and(|spec| !spec.grants.is_empty())
 }
 
 /// Arguments of `keyhole node rm`.

@@ -9,6 +9,7 @@ use keyhole_domain::{Constraint, DOCKER_RECORD_LABEL, Labels, NodeFacts, PROJECT
 use keyhole_proto::v1;
 use keyhole_terminal::console::Console;
 use keyhole_terminal::failure::Failure;
+use keyhole_terminal::prompt::send_confirmed;
 
 /// Arguments of `keyhole node replace`.
 #[derive(Debug, Args)]
@@ -56,7 +57,11 @@ impl NodeReplaceArgs {
             },
             ..Default::default()
         };
-        manager.api.update_node(request).await?;
+        let send = async |ask| {
+            Ok(manager.api.update_node(v1::UpdateNodeRequest { ask, ..request.clone() }).await?)
+        };
+        let changed = send_confirmed(console, false, send).await?.into_inner();
+        changed.warnings.iter().for_each(|warning| console.warn(warning));
         // The old node goes last, so that an interrupted command can be repeated.
         self.move_constraints(&mut manager, &old, &new, console).await?;
         manager

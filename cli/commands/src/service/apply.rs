@@ -11,10 +11,9 @@ use keyhole_domain::min_level;
 use keyhole_proto::v1;
 use keyhole_terminal::console::Console;
 use keyhole_terminal::failure::Failure;
-use keyhole_terminal::prompt::confirm;
+use keyhole_terminal::prompt::send_confirmed;
 
 use super::file::{self, ServiceFile};
-use super::file_loss_warning;
 use crate::secret::WaitOptions;
 
 /// The size limit of a file, all of whose changes are committed in one Raft entry.
@@ -29,8 +28,8 @@ pub struct ServiceApplyArgs {
     /// Remove services that this file created but no longer lists; the file must set 'name'
     #[arg(long)]
     prune: bool,
-    /// Do not ask before pruning a service with running tasks
-    #[arg(long, requires = "prune")]
+    /// Do not ask for confirmation if running tasks would lose files
+    #[arg(long)]
     force: bool,
     /// Only show the difference
     #[arg(long, conflicts_with = "wait")]
@@ -65,14 +64,14 @@ impl ServiceApplyArgs {
         if services.iter().flat_map(|service| &service.grants).any(|grant| grant.window() > 0) {
             manager.require_level(min_level::WINDOWS, "window=").await?;
         }
-        let request =
-            v1::ApplyServicesRequest { services, owner, prune: self.prune, dry_run: self.dry_run };
-        if self.prune && !self.force && !self.dry_run && console.is_interactive() {
-            confirm_removals(&mut manager, &request, console).await?;
-        }
-
+        let Self { prune, dry_run, .. } = self;
+        let request = v1::ApplyServicesRequest { services, owner, prune, dry_run, ask: false };
+        let send = async |ask| {
+            let request = v1::ApplyServicesRequest { ask, ..request.clone() };
+            Ok(manager.api.apply_services(request).await?.into_inner())
+        };
         let v1::ServicesApplied { items, revision, fault } =
-            manager.api.apply_services(request).await?.into_inner();
+            send_confirmed(console, self.force, send).await?;
         if let Some(v1::services_applied::Fault { service, grant, why: reason }) = fault {
             let (service_line, grant_lines) =
                 lines.get(service as usize).cloned().unwrap_or_default();
@@ -113,25 +112,6 @@ impl ServiceApplyArgs {
             )));
         }
         file::parse(&bytes).map_err(|reason| Failure::new(format!("{name}, {reason}")))
-    }
-}
-
-async fn confirm_removals(
-    manager: &mut ManagerClient,
-    request: &v1::ApplyServicesRequest,
-    console: &mut Console,
-) -> Result<(), Failure> {
-    let dry_run = v1::ApplyServicesRequest { dry_run: true, ..request.clone() };
-    let mut removed = Vec::new();
-    for item in manager.api.apply_services(dry_run).await?.into_inner().items {
-        if item.change == "removed" {
-            removed
-                .push(manager.api.inspect_service(object_request(&item.name)).await?.into_inner());
-        }
-    }
-    match file_loss_warning(&removed) {
-        Some(warning) => confirm(console, &warning),
-        None => Ok(()),
     }
 }
 

@@ -11,6 +11,7 @@ use keyhole_domain::{OnRotate, OnRotateError, PodPattern, min_level};
 use keyhole_proto::v1;
 use keyhole_terminal::console::Console;
 use keyhole_terminal::failure::Failure;
+use keyhole_terminal::prompt::send_confirmed;
 
 use super::{grant_edits, parse_constraints, parse_grants};
 use crate::secret::{WaitOptions, remedy};
@@ -26,8 +27,6 @@ struct DockerOptions {
     detach: Option<bool>,
     #[arg(short, long, hide = true)]
     quiet: bool,
-    #[arg(long, hide = true)]
-    force: bool,
     #[arg(long, hide = true)]
     with_registry_auth: bool,
 }
@@ -62,6 +61,8 @@ pub struct ServiceCreateArgs {
     on_rotate: Option<OnRotateChoice>,
     #[command(flatten)]
     update: UpdateOptions,
+    #[arg(long = "force", hide = true, id = "force")]
+    _force: bool,
     #[command(flatten)]
     _docker: DockerOptions,
 }
@@ -100,8 +101,11 @@ pub struct ServiceUpdateArgs {
     update: UpdateOptions,
     #[command(flatten)]
     wait: WaitOptions,
+    /// Do not ask if running tasks would lose their files; alone, dismiss a failed rollout
+    #[arg(long)]
+    force: bool,
     #[command(flatten)]
-    docker: DockerOptions,
+    _docker: DockerOptions,
     /// Name or id; the first 12 characters of the id are enough
     service: String,
 }
@@ -109,6 +113,9 @@ pub struct ServiceUpdateArgs {
 /// Arguments of `keyhole service rollback`.
 #[derive(Debug, Args)]
 pub struct ServiceRollbackArgs {
+    /// Do not ask for confirmation if running tasks would lose files
+    #[arg(long)]
+    force: bool,
     #[command(flatten)]
     wait: WaitOptions,
     #[command(flatten)]
@@ -202,7 +209,7 @@ impl ServiceUpdateArgs {
         let unchanged =
             v1::UpdateServiceRequest { service: request.service.clone(), ..Default::default() };
         let clears_on_rotate = self.on_rotate == Some(None);
-        if clears_on_rotate || (request == unchanged && self.docker.force) {
+        if clears_on_rotate || (request == unchanged && self.force) {
             let mut manager = ManagerClient::connect(global).await?;
             let found = fetch_service(&mut manager, &request.service).await?;
             let label = OnRotate::LABEL.to_owned();
@@ -210,7 +217,7 @@ impl ServiceUpdateArgs {
             if clears_on_rotate && has_label && !request.label_rm.contains(&label) {
                 request.label_rm.push(label);
             }
-            let dismisses_failure = self.docker.force && found.has_failed_rollout;
+            let dismisses_failure = self.force && found.has_failed_rollout;
             if request == unchanged && !dismisses_failure {
                 // Docker restarts the containers with --force. Here, it is enough that the service exists.
                 return console.line(&found.name);
@@ -252,12 +259,13 @@ impl ServiceUpdateArgs {
             warnings = grant_edits::merge(&found, &self.secret_add, &mut request)?;
         }
 
-        let changed = manager
-            .api
-            .update_service(request)
-            .await
-            .map_err(failure_about(&self.service))?
-            .into_inner();
+        // Nothing may hold up a revocation.
+        let asks_nothing = self.force || !self.secret_rm.is_empty();
+        let send = async |ask| {
+            let request = v1::UpdateServiceRequest { ask, ..request.clone() };
+            manager.api.update_service(request).await.map_err(failure_about(&self.service))
+        };
+        let changed = send_confirmed(console, asks_nothing, send).await?.into_inner();
         warnings.iter().for_each(|warning| console.warn(warning));
         print_warnings(console, &changed);
         console.line(&changed.name)?;
@@ -275,8 +283,11 @@ impl ServiceRollbackArgs {
     ) -> Result<(), Failure> {
         self.wait.reject_read()?;
         let mut manager = ManagerClient::connect(global).await?;
-        let changed = manager.api.rollback_service(object_request(&self.service)).await;
-        let changed = changed.map_err(failure_about(&self.service))?.into_inner();
+        let send = async |ask| {
+            let request = v1::RollbackServiceRequest { object: self.service.clone(), ask };
+            manager.api.rollback_service(request).await.map_err(failure_about(&self.service))
+        };
+        let changed = send_confirmed(console, self.force, send).await?.into_inner();
         print_warnings(console, &changed);
         console.line(&changed.name)?;
         self.wait

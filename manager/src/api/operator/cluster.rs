@@ -45,17 +45,19 @@ pub(super) async fn update(
         Ok(v1::Unconstrained::Deny) => Some(UnconstrainedPolicy::Deny),
         Err(_) => return Err(invalid("unconstrained must be allow or deny")),
     };
-    if request.level > 0 {
-        raise_level(manager, by, request.level).await?;
-    }
     let change = ClusterChange {
         unconstrained,
         quota_bytes: request.quota_bytes,
         certificate_seconds: request.certificate_seconds,
         address: None,
     };
-    if change != ClusterChange::default() {
-        manager.propose(by, Command::ChangeCluster(change)).await?;
+    let command = (change != ClusterChange::default()).then_some(Command::ChangeCluster(change));
+    let warnings = super::preview::file_loss(manager, by, &command, request.ask)?;
+    if request.level > 0 {
+        raise_level(manager, by, request.level).await?;
+    }
+    if let Some(command) = command {
+        manager.propose(by, command).await?;
     }
     if let Some(on) = request.autolock {
         store_keys::set_autolock(manager, by, on).await?;
@@ -63,7 +65,7 @@ pub(super) async fn update(
     if request.forget_former_cas {
         manager.propose(by, Command::ForgetFormerCas).await?;
     }
-    describe(manager, by).await
+    Ok(v1::ClusterInfo { warnings, ..describe(manager, by).await? })
 }
 
 /// Raises the cluster level if every manager supports it, including learners.

@@ -164,6 +164,7 @@ fn info(manager: &Manager, state: &State, cluster: &Cluster, raft: &RaftStatus) 
         shred: shred_info(state),
         epoch: cluster.epoch,
         backup_of_former_ca: cluster.backup_predates_ca(),
+        warnings: Vec::new(),
         has_group_tokens: cluster.unexpired_group_tokens(crate::clock::now()).next().is_some(),
         last_backup_at: cluster.last_backup_at.map_or(0, |at| at.0),
         former_cas_until: cluster.former_cas.iter().map(|ca| ca.until.0).max().unwrap_or(0),

@@ -7,11 +7,12 @@ use std::ops::Bound;
 
 use keyhole_domain::{NodeId, min_level};
 use keyhole_proto::v1;
+use keyhole_state::plan::file_loss::FileLoss;
 use keyhole_state::plan::labels::edit_labels;
 use keyhole_state::{Availability, Command, LookupIntent, Node, NodeChange, State};
 use tonic::Status;
 
-use super::to_status;
+use super::{preview, to_status};
 use crate::authz::{Authorized, AuthorizedCaller, act};
 use crate::clock;
 use crate::codec::{WireForm, revision_out};
@@ -57,39 +58,31 @@ pub(super) async fn update(
 ) -> Reply<v1::NodeInfo> {
     let availability = availability(request.availability)?;
     let edits_labels = !request.label_add.is_empty() || !request.label_rm.is_empty();
-    if request.spare_tasks
-        && let Some(spared_tasks @ 1..) =
-            manager.view(by, |state| tasks_losing_files(state, &request))
-    {
-        return Ok(v1::NodeInfo { spared_tasks, ..v1::NodeInfo::default() });
+    let plan = || {
+        let (id, change) = manager.view(by, |state| {
+            let node =
+                state.find_node(&request.node, LookupIntent::Change).map_err(|e| rejected(&e))?;
+            let labels = edit_labels(&node.labels, &request.label_rm, &request.label_add)
+                .map_err(to_status)?;
+            let labels = edits_labels.then_some(labels);
+            Reply::Ok((node.id, NodeChange { labels, expected: node.index, availability }))
+        })?;
+        let command = Command::ChangeNode { id, change };
+        Reply::Ok(((id, preview::file_loss(manager, by, [&command], request.ask)?), command))
+    };
+    if request.spare_tasks {
+        let (_, command) = plan()?;
+        if let Some(loss) = manager.view(by, |state| FileLoss::preview(state, [&command])) {
+            let spared_tasks = u32::try_from(loss.tasks()).unwrap_or(u32::MAX);
+            return Ok(v1::NodeInfo { spared_tasks, ..v1::NodeInfo::default() });
+        }
     }
-    let (id, _) = manager
-        .propose_from_state(by, || {
-            manager.view(by, |state| {
-                let node = state
-                    .find_node(&request.node, LookupIntent::Change)
-                    .map_err(|e| rejected(&e))?;
-                let labels = edit_labels(&node.labels, &request.label_rm, &request.label_add)
-                    .map_err(to_status)?;
-                let labels = edits_labels.then_some(labels);
-                let change = NodeChange { labels, expected: node.index, availability };
-                Ok((node.id, Command::ChangeNode { id: node.id, change }))
-            })
-        })
-        .await?;
+    let ((id, warnings), _) = manager.propose_from_state(by, plan).await?;
     let sessions = ClusterSessions::gather_detailed(manager).await;
     manager.view(by, |state| match state.nodes().get(&id) {
-        Some(node) => Ok(info(&sessions, state, node)),
+        Some(node) => Ok(v1::NodeInfo { warnings, ..info(&sessions, state, node) }),
         None => Err(Status::not_found(format!("node {id} not found"))),
     })
-}
-
-/// Counts the tasks that would lose their files with the new labels. Returns `None` if the request
-/// is invalid, which the update itself then reports.
-fn tasks_losing_files(state: &State, request: &v1::UpdateNodeRequest) -> Option<u32> {
-    let node = state.find_node(&request.node, LookupIntent::Change).ok()?;
-    let labels = edit_labels(&node.labels, &request.label_rm, &request.label_add).ok()?;
-    u32::try_from(state.tasks_losing_files(node, &labels)).ok()
 }
 
 fn availability(number: i32) -> Reply<Option<Availability>> {
@@ -162,6 +155,7 @@ pub(super) fn info(sessions: &ClusterSessions, state: &State, node: &Node) -> v1
         version: session.peer.version,
         tasks: u32::try_from(tasks).unwrap_or(u32::MAX),
         spared_tasks: 0,
+        warnings: Vec::new(),
         away_since,
         away_before: clock::nanos_ago(sessions.shortest_uptime()).max(node.joined_at.0),
         is_restricted: node.is_restricted,

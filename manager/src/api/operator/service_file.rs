@@ -10,8 +10,8 @@ use keyhole_state::Command;
 use tonic::Status;
 
 use super::fields::{FieldPlan, plan_field, with_fields};
-use super::non_empty;
 use super::services::service_args;
+use super::{non_empty, preview};
 use crate::authz::{Authorized, act};
 use crate::codec::revision_out;
 use crate::manager::{Manager, entropy};
@@ -43,9 +43,11 @@ pub(super) async fn apply(
         Err(fault) => return Ok(v1::ServicesApplied { fault: Some(fault), ..Default::default() }),
     };
     let is_done = request.dry_run || changes.is_empty();
-    manager.check_batch(by, vec![Command::ApplyServices { changes }])?;
+    let commands = manager.check_batch(by, vec![Command::ApplyServices { changes }])?;
+    let warnings = preview::file_loss(manager, by, &commands, request.ask && !is_done)?;
     if is_done {
-        return Ok(reply(diffs, field_warnings));
+        let warnings = warnings.iter().map(|text| format!("without --dry-run, {text}")).collect();
+        return Ok(reply(diffs, field_warnings, warnings));
     }
 
     let grants: Vec<_> =
@@ -66,14 +68,21 @@ pub(super) async fn apply(
     let ((diffs, applied), _) = with_fields(manager, by, &grants, write).await?;
     Ok(v1::ServicesApplied {
         revision: Some(revision_out(applied.revision)),
-        ..reply(diffs, field_warnings)
+        ..reply(diffs, field_warnings, warnings)
     })
 }
 
-fn reply(diffs: Vec<ServiceDiff>, field_warnings: Vec<Vec<String>>) -> v1::ServicesApplied {
+fn reply(
+    diffs: Vec<ServiceDiff>,
+    field_warnings: Vec<Vec<String>>,
+    file_warnings: Vec<String>,
+) -> v1::ServicesApplied {
     let mut items: Vec<Item> = diffs.into_iter().map(reply_item).collect();
     for (item, warnings) in items.iter_mut().zip(field_warnings) {
         item.warnings.extend(warnings);
+    }
+    if let Some(last) = items.last_mut() {
+        last.warnings.extend(file_warnings);
     }
     v1::ServicesApplied { items, ..Default::default() }
 }

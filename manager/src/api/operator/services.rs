@@ -3,6 +3,8 @@
 //! Invariant: an update is a complete new spec, derived from the current one. If another operator
 //! changes the service meanwhile, the replicated state rejects the update, and it is derived again.
 
+use std::collections::BTreeSet;
+
 use keyhole_domain::{ServiceId, ServiceName, Version};
 use keyhole_evidence::rollout::PROGRESS_TIMEOUT;
 use keyhole_proto::v1;
@@ -17,7 +19,7 @@ use keyhole_wire::records::{update_config, update_config_record};
 use tonic::Status;
 
 use super::fields::with_fields;
-use super::{non_empty, to_status};
+use super::{non_empty, preview, to_status};
 use crate::authz::{Authorized, AuthorizedCaller, AuthorizedOperator, act};
 use crate::clock;
 use crate::codec::revision_out;
@@ -56,23 +58,24 @@ pub(super) async fn update(
     check_on_rotate(&request.label_add, manager.view(by, State::level)).map_err(to_status)?;
     let update = async |secret_add: Vec<v1::GrantInput>| {
         let args = update_args(&request, &secret_add);
-        let (id, applied) = manager
-            .propose_from_state(by, || {
-                manager
-                    .read_scoped(by, |scoped| {
-                        let service =
-                            scoped.find_service(&request.service, LookupIntent::Change)?;
-                        Ok((service.id, args.command(scoped, service)?))
-                    })
-                    .map_err(to_status)
-            })
-            .await?;
-        service_changed(manager, by, &applied, id)
+        let plan = || {
+            let planned = manager.read_scoped(by, |scoped| {
+                let service = scoped.find_service(&request.service, LookupIntent::Change)?;
+                Ok((service.id, args.command(scoped, service)?))
+            });
+            let (id, command) = planned.map_err(to_status)?;
+            let warnings = preview::file_loss(manager, by, [&command], request.ask)?;
+            Ok(((id, warnings), command))
+        };
+        let ((id, warnings), applied) = manager.propose_from_state(by, plan).await?;
+        Ok(add_warnings((service_changed(manager, by, &applied, id)?, warnings)))
     };
     with_fields(manager, by, &request.secret_add, update).await.map(add_warnings)
 }
 
 fn add_warnings((mut changed, warnings): (v1::ServiceChanged, Vec<String>)) -> v1::ServiceChanged {
+    // A loss of files may quote the warning about the constraints.
+    changed.warnings.retain(|known| !warnings.iter().any(|text| text.ends_with(known)));
     changed.warnings.extend(warnings);
     changed
 }
@@ -80,11 +83,13 @@ fn add_warnings((mut changed, warnings): (v1::ServiceChanged, Vec<String>)) -> v
 pub(super) async fn rollback(
     manager: &Manager,
     by: &Authorized<act::RollbackService>,
-    request: v1::ObjectRequest,
+    request: v1::RollbackServiceRequest,
 ) -> Reply<v1::ServiceChanged> {
     let (id, _) = find(manager, by, &request.object)?;
-    let applied = manager.propose(by, Command::RollbackService { id }).await?;
-    service_changed(manager, by, &applied, id)
+    let command = Command::RollbackService { id };
+    let warnings = preview::file_loss(manager, by, [&command], request.ask)?;
+    let applied = manager.propose(by, command).await?;
+    Ok(add_warnings((service_changed(manager, by, &applied, id)?, warnings)))
 }
 
 pub(super) async fn open_window(
@@ -100,11 +105,18 @@ pub(super) async fn open_window(
 pub(super) async fn remove(
     manager: &Manager,
     by: &Authorized<act::RemoveService>,
-    request: v1::ObjectRequest,
+    request: v1::RemoveServiceRequest,
 ) -> Reply<v1::Removed> {
+    let found = request.ask_about.iter().filter_map(|text| find(manager, by, text).ok());
+    let ids = BTreeSet::from_iter(found.map(|(id, _)| id));
+    let removals = Vec::from_iter(ids.into_iter().map(|id| Command::RemoveService { id }));
+    preview::file_loss(manager, by, &removals, true)?;
+
     let (id, name) = find(manager, by, &request.object)?;
-    manager.propose(by, Command::RemoveService { id }).await?;
-    Ok(v1::Removed { id: id.to_string(), name, ..v1::Removed::default() })
+    let command = Command::RemoveService { id };
+    let warnings = preview::file_loss(manager, by, [&command], false)?;
+    manager.propose(by, command).await?;
+    Ok(v1::Removed { id: id.to_string(), name, warnings, ..v1::Removed::default() })
 }
 
 pub(super) async fn list(

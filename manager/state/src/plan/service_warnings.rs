@@ -30,7 +30,7 @@ fn refused_by_all(state: &State, name: &ServiceName, spec: &ServiceRequest) -> O
 
 /// Warns of two constraints that exclude each other. People write two constraints for two machines,
 /// but a node has to meet all of them.
-fn contradictory(name: &ServiceName, spec: &ServiceRequest) -> Option<String> {
+pub(super) fn contradictory(name: &ServiceName, spec: &ServiceRequest) -> Option<String> {
     let constraints = &spec.constraints;
     let (first, second) = constraints
         .iter()
