@@ -56,3 +56,20 @@ fn released_forms_warn_of_their_side_effects() {
     }
     assert_eq!(update("--secret-add source=pw,target=previous,version=1"), "");
 }
+
+#[test]
+#[ignore = "needs root"]
+fn an_import_lists_the_variables_that_would_vanish() {
+    let cluster = Cluster::start();
+    let import = |options: &str, file: &str| {
+        let command = format!("secret import --env-file - --whole blog {options}");
+        cluster.keyhole_with(command.split_whitespace(), file.as_bytes())
+    };
+    import("", "DB=1\nMAIL=2\nEMPTY=");
+    for (options, code) in [("", 1), ("--force --dry-run", 0), ("--force", 0)] {
+        let output = import(options, "DB=3");
+        assert_eq!(output.code, code);
+        assert!(output.stderr.contains("removes these variables: EMPTY, MAIL\n"), "{output:?}");
+    }
+    assert_eq!(import("--force", "DB=4\nNEW=5").stderr, "");
+}

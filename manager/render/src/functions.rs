@@ -190,7 +190,7 @@ fn env(value: &[u8], out: Output<'_>) -> Result<(), ValueError> {
     Ok(())
 }
 
-fn is_variable_name(name: &str) -> bool {
+pub(super) fn is_variable_name(name: &str) -> bool {
     name.starts_with(|first: char| first.is_ascii_alphabetic() || first == '_')
         && name.bytes().all(|byte| byte.is_ascii_alphanumeric() || byte == b'_')
 }
@@ -233,7 +233,7 @@ fn field(value: &[u8], key: &str, out: Output<'_>) -> Result<(), ValueError> {
 }
 
 /// The fields of a JSON object that are not `null`.
-fn fields(value: &[u8]) -> Option<BTreeMap<String, &RawValue>> {
+pub(super) fn fields(value: &[u8]) -> Option<BTreeMap<String, &RawValue>> {
     let value = strip_bom(value).trim_ascii_start();
     // serde_json copies a string into its error, and copies each string that it decodes. So it is
     // given only objects, and decodes only their keys.

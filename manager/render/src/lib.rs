@@ -6,6 +6,7 @@
 //! any part of them.
 
 mod functions;
+pub mod variables;
 
 use keyhole_domain::{
     MAX_SECRET_BYTES, ParsedTemplate, Placeholder, TemplateFunction, TemplatePart,

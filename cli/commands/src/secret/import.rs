@@ -70,6 +70,7 @@ impl SecretImportArgs {
         let request = v1::ApplySecretsRequest {
             labels: labels::to_map(&self.label)?,
             dry_run: self.dry_run,
+            lists_lost_variables: self.whole.is_some(),
             ..Default::default()
         };
 
@@ -127,7 +128,7 @@ impl SecretImportArgs {
     ) -> Result<Vec<NamedItem>, Failure> {
         let mut accepted = Vec::new();
         for item in items {
-            match self.check_item(manager, &item, request).await {
+            match self.check_item(manager, &item, request, walk).await {
                 Ok(()) => accepted.push(item),
                 Err(failure) if is_item_failure(&failure) => {
                     walk.problems.push(failure.to_string())
@@ -144,11 +145,13 @@ impl SecretImportArgs {
         manager: &mut ManagerClient,
         item: &NamedItem,
         request: &v1::ApplySecretsRequest,
+        walk: &mut StoreWalk,
     ) -> Result<(), Failure> {
         let dry_run = v1::ApplySecretsRequest { dry_run: true, ..request.clone() };
         let planned = apply(manager, item_values(item), dry_run).await?;
         for ((name, _), planned) in item.secrets.iter().zip(planned) {
             if planned.change == SecretChange::Rotated && !self.force {
+                walk.warnings.extend(planned.secret.warnings);
                 let others = if item.secrets.len() > 1 {
                     format!(", so {} was skipped", item_label(&item.name))
                 } else {

@@ -9,6 +9,7 @@ use futures::future::join_all;
 use keyhole_domain::{ImportedVersions, Labels, SecretId, SecretName, ValueKey, Version};
 use keyhole_evidence::audit::SecretVersionRef;
 use keyhole_proto::v1;
+use keyhole_render::variables::describe_lost;
 use keyhole_secmem::SecretBytes;
 use keyhole_state::plan::apply::{ApplyAction, ExistingSecret, find_existing, labels_with_import};
 use keyhole_state::{Command, Rejection, RotateItem};
@@ -28,7 +29,7 @@ use crate::labels;
 use crate::manager::Manager;
 use crate::seal::{InputOpener, InputPurpose};
 use crate::status::{invalid, rejected};
-use crate::values::{EmptyValue, is_stored_as, open_sent, seal_info};
+use crate::values::{EmptyValue, is_stored_as, open_sent, seal_info, stored_value};
 
 type By = Authorized<act::ApplySecrets>;
 type Item = v1::rotate_secrets_request::Item;
@@ -231,6 +232,19 @@ impl ApplyRun<'_> {
         Ok(Applied { secret: Some(secret), ..Applied::default() })
     }
 
+    fn lost_variables(
+        &self,
+        secret: &ExistingSecret,
+        value: &SecretBytes,
+    ) -> Reply<Option<String>> {
+        if !self.request.lists_lost_variables {
+            return Ok(None);
+        }
+        let before = stored_value(self.manager, self.by, secret.id, secret.current)?;
+        let lost = before.and_then(|before| describe_lost(before.as_slice(), value.as_slice()));
+        Ok(lost.map(|lost| format!("replacing {} removes these variables: {lost}", secret.name)))
+    }
+
     fn compare(
         &mut self,
         versions: &mut NewVersions<'_>,
@@ -265,8 +279,10 @@ impl ApplyRun<'_> {
             }
             ApplyAction::KeepUnknown => versions.warn(id, [secret.unknown_file_warning()]),
             ApplyAction::Rotate => {
+                let loss = self.lost_variables(secret, &value)?;
                 let key = ValueKey { secret: id, version: secret.next };
                 changes.rotations.push(versions.add(&item.secret, key, value)?);
+                versions.warn(id, loss);
                 self.imports.insert(id, secret.next);
             }
         }
