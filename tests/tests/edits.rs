@@ -73,3 +73,38 @@ fn an_import_lists_the_variables_that_would_vanish() {
     }
     assert_eq!(import("--force", "DB=4\nNEW=5").stderr, "");
 }
+
+#[test]
+#[ignore = "needs root"]
+fn a_templates_result_is_checked_like_a_value() {
+    let cluster = Cluster::start();
+    let apply = |arguments: &str, text: &str| {
+        let command = format!("secret apply {arguments} -");
+        let output = cluster.keyhole_with(command.split(' '), text.as_bytes());
+        assert_eq!(output.code, 0, "{output:?}");
+        output.stderr
+    };
+    let [_, new, _] = [("site", 2400), ("new", 2401), ("expired", 2020)].map(|(name, year)| {
+        super::bad_values::pair(&cluster, year).map(|argument| {
+            let (half, path) = argument.split_once('=').unwrap();
+            let text = std::fs::read_to_string(path).unwrap();
+            apply(&format!("{name}.{half}"), text.trim());
+            text
+        })
+    });
+    let page = include_str!("../../docs/apps/templates.md");
+    let bundle = page.split_once("text site.pem.tmpl\n").unwrap().1.split_once("```").unwrap().0;
+    let render = |text: &str| apply("--template site.pem", text);
+    assert_eq!(render(&bundle.replace("site", "new")), "");
+    for (text, warning) in [
+        (bundle.replace("site.crt", "new.crt"), "no longer match"),
+        (bundle.replace("site", "expired"), "site.pem expired on 2020"),
+        (bundle.replace('\n', ""), "joins two PEM blocks"),
+    ] {
+        assert_eq!(render(bundle), "");
+        assert!(render(&text).contains(warning), "{text}");
+    }
+
+    render(bundle);
+    assert_eq!(apply("site.crt", &new[0]).matches("no longer match").count(), 1);
+}

@@ -71,6 +71,7 @@ async fn find_or_create(
             FieldPlan::New { template, warnings } => {
                 field = Some(template.result.id);
                 versions.warn(template.result.id, warnings);
+                versions.add_result(&template);
                 independent.push(Command::WriteTemplate(template));
             }
         }

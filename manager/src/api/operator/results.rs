@@ -26,6 +26,9 @@ use crate::manager::Manager;
 use crate::status::{internal, rejected};
 use crate::values::{EmptyValue, SealingKey, open_stored, run_blocking};
 
+/// The last line of one PEM block, joined to the first line of the next.
+const JOINED_PEM_BLOCKS: &[u8] = b"----------BEGIN ";
+
 /// Why a result was not rendered.
 #[derive(Debug)]
 pub(super) enum RenderError {
@@ -107,6 +110,15 @@ fn warnings(pending: &PendingResult, rendered: &RenderedTemplate<'_>) -> Vec<Str
             .iter()
             .find(|placeholder| !is_rotation || pending.inputs[placeholder.input].is_new);
         warnings.extend(first.map(|placeholder| pending.describe(placeholder, &problem)));
+    }
+    let mut pieces = rendered.value.as_slice().windows(JOINED_PEM_BLOCKS.len());
+    if let Some(name) = &pending.name
+        && pieces.any(|piece| piece == JOINED_PEM_BLOCKS)
+    {
+        warnings.push(format!(
+            "template {name} joins two PEM blocks in one line, so TLS will fail; put each \
+             placeholder on a line of its own"
+        ));
     }
     warnings
 }

@@ -124,6 +124,7 @@ fn plan_template(
     };
     let (new, warnings) = new_template(manager, by, name, existing.as_ref(), inputs, &text, None)?;
     versions.warn(new.result.id, warnings);
+    versions.add_result(&new);
     reply.secret = Some(changed(new.result.id, &new.name, new.result.version));
     Ok((reply, Some(Command::WriteTemplate(Box::new(NewTemplate { labels, ..new })))))
 }

@@ -109,6 +109,17 @@ impl KeyPairs {
         possible_partners(state, &self.after.keys().copied().collect())
     }
 
+    /// Like [`Self::partners`], if the values are results. Their inputs count only where they are granted,
+    /// because a new text may use others.
+    pub fn partners_of_results(&self, state: &State) -> BTreeSet<SecretId> {
+        if self.before == self.after {
+            return BTreeSet::new();
+        }
+        let users = self.after.keys().flat_map(|id| state.users_of(*id));
+        let granted = users.flat_map(|user| user.live_grants()).map(|grant| grant.secret);
+        granted.filter(|id| !self.versions.contains_key(id)).collect()
+    }
+
     pub fn add_partner(&mut self, id: SecretId, keys: PublicKeys) {
         self.before.insert(id, keys);
     }
@@ -139,10 +150,10 @@ impl KeyPairs {
             if policy == MismatchPolicy::Refuse {
                 self.refuse_unless_repairable(scoped, pair, [certificate_half, key_half])?;
             }
-            let text = format!(
-                "{} no longer match, so TLS will fail; rotate the other secret too",
-                describe(scoped, pair)
-            );
+            let advice =
+                if certificate == key { "replace both" } else { "rotate the other secret too" };
+            let text =
+                format!("{} no longer match, so TLS will fail; {advice}", describe(scoped, pair));
             findings.warnings.push((self.written_half(pair), text));
             // If a half stops being a certificate or a key on purpose, the pair is forgotten.
             let is_dissolved =

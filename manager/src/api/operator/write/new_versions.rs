@@ -8,10 +8,12 @@ use std::collections::BTreeMap;
 use keyhole_domain::{Labels, SecretId, SecretName, Timestamp, ValueKey, Version, min_level};
 use keyhole_evidence::{database_admin_warnings, idle_project_warnings};
 use keyhole_secmem::SecretBytes;
-use keyhole_state::plan::key_pairs::{KeyPairs, PairFindings, PublicKeys};
+use keyhole_state::plan::key_pairs::{KeyPairs, MismatchPolicy, PairFindings, PublicKeys};
 use keyhole_state::plan::results::RenderBudget;
 use keyhole_state::plan::values::{ValueFacts, ValueFinding};
-use keyhole_state::{Command, Mismatch, RenderedResult, RotateItem, State, with_expiry_label};
+use keyhole_state::{
+    Command, Mismatch, NewTemplate, RenderedResult, RotateItem, State, with_expiry_label,
+};
 
 use super::{Reply, WriteOptions, Writer};
 use crate::api::operator::replies::WriteReport;
@@ -33,6 +35,8 @@ pub(crate) struct NewVersions<'a> {
     key: SealingKey,
     has_expiry_fields: bool,
     values: BTreeMap<SecretId, CheckedValue>,
+    /// The results of new template texts, each with its name.
+    new_results: Vec<(String, RotateItem)>,
     budget: RenderBudget,
 }
 
@@ -76,6 +80,7 @@ impl<'a> NewVersions<'a> {
             key: SealingKey::current(manager, by)?,
             has_expiry_fields: manager.view(by, State::level) >= min_level::EXPIRY_FIELDS,
             values: BTreeMap::new(),
+            new_results: Vec::new(),
             budget: RenderBudget::default(),
         })
     }
@@ -143,6 +148,11 @@ impl<'a> NewVersions<'a> {
         facts
     }
 
+    /// Adds the result of a template whose text is new.
+    pub(crate) fn add_result(&mut self, template: &NewTemplate) {
+        self.new_results.push((template.name.to_string(), template.result.clone()));
+    }
+
     pub(crate) fn warn(&mut self, id: SecretId, warnings: impl IntoIterator<Item = String>) {
         self.values.entry(id).or_default().warnings.extend(warnings);
     }
@@ -192,6 +202,7 @@ impl<'a> NewVersions<'a> {
         }
         let PairFindings { warnings, mismatches } = self.check_key_pairs()?;
         warnings.into_iter().for_each(|(id, text)| report.warn(id, text));
+        report.warn_of_command(self.check_results()?);
 
         let expired = match expired[..] {
             [] => None,
@@ -222,6 +233,29 @@ impl<'a> NewVersions<'a> {
         manager
             .read_scoped(by, |scoped| pairs.check(scoped, self.options.mismatch))
             .map_err(to_status)
+    }
+
+    /// Checks the results of new texts like other values, but only for warnings. A rotation checks the inputs instead.
+    fn check_results(&self) -> Reply<Vec<String>> {
+        let Self { manager, by, .. } = *self;
+        let results = &self.new_results;
+        let mut warnings = Vec::new();
+        let versions = results.iter().map(|(_, item)| (item.id, item.version)).collect();
+        let mut pairs = manager.view(by, |state| KeyPairs::new(state, versions));
+        for (name, item) in results {
+            let key = ValueKey { secret: item.id, version: item.version };
+            let facts = inspect(open_stored(manager, by, key, &item.value)?.as_slice());
+            if let Some(ValueFinding::Expired(text)) = facts.check(name, None, clock::now()) {
+                warnings.push(text);
+            }
+            pairs.add_value(item.id, self.current_keys(item.id)?, &facts.keys);
+        }
+        for id in manager.view(by, |state| pairs.partners_of_results(state)) {
+            pairs.add_partner(id, self.current_keys(id)?);
+        }
+        let found = manager.read_scoped(by, |scoped| pairs.check(scoped, MismatchPolicy::Force));
+        warnings.extend(found.map_err(to_status)?.warnings.into_iter().map(|(_, text)| text));
+        Ok(warnings)
     }
 
     fn current_keys(&self, id: SecretId) -> Reply<PublicKeys> {
