@@ -96,6 +96,13 @@ impl Control for FakeNode {
         Err(Status::unimplemented(""))
     }
 
+    async fn open_task_windows(
+        &self,
+        _: Request<OpenTaskWindowsRequest>,
+    ) -> Result<Response<NodeTaskList>, Status> {
+        Err(Status::unimplemented(""))
+    }
+
     async fn report_shutdown(
         &self,
         _: Request<ReportShutdownRequest>,

@@ -15,3 +15,4 @@ pub mod process_handle;
 pub mod processes;
 pub mod sys;
 pub mod systemd;
+pub mod unit_reloads;

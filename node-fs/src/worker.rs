@@ -45,6 +45,7 @@ use crate::serve::caller::CallerResolver;
 use crate::serve::containers::VolumeUsers;
 use crate::serve::fuse::SecretsFilesystem;
 use crate::serve::mounter::{Mounter, MounterCommand};
+use crate::serve::open::FileOpener;
 use crate::serve::waiting::WaitingRequests;
 use crate::serve::window_gate::WindowGate;
 use crate::tasks::control::{NodeInfo, TaskControl};
@@ -187,6 +188,10 @@ fn serve(config_fd: RawFd, mounter: MounterCommand) -> Result<(), WorkerError> {
     let containers = Arc::new(VolumeUsers::new(callers.clone(), root.clone()));
     let mounter = Mounter::new(mounter, inherited.mount);
     let waiting = Arc::new(WaitingRequests::default());
+    let gate = Arc::new(WindowGate::new(root.clone(), view.handle.clone()));
+    let on_open = tracking.on_open(audit.clone(), callers.clone());
+    let opener = FileOpener::new(view.published.clone(), callers, on_open, Some(gate.clone()));
+    runtime.spawn(waiting.opens.clone().run(gate, opener.clone()));
     let secrets = SecretsFilesystem::new(
         view.published.clone(),
         containers.clone(),
@@ -194,9 +199,8 @@ fn serve(config_fd: RawFd, mounter: MounterCommand) -> Result<(), WorkerError> {
         meter.clone(),
         inherited.resend_counts,
         waiting.clone(),
-        tracking.on_open(audit.clone(), callers),
-    )
-    .with_window_gate(WindowGate::new(root.clone(), view.handle.clone()));
+        opener,
+    );
     let session = handover::adopt(secrets, inherited.device, &inherited.init, service_threads())?;
     view.published
         .connect(session.notifier(), mounter.clone())

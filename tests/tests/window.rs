@@ -38,6 +38,12 @@ fn only_the_listed_events_open_a_window() {
 
 #[test]
 #[ignore = "needs root"]
+fn systemd_and_root_open_a_window_but_the_task_cannot() {
+    run_script(include_str!("../window/rules.sh"), "reloads", false);
+}
+
+#[test]
+#[ignore = "needs root"]
 fn faults_of_the_node_neither_open_nor_shorten_a_window() {
     run_script(include_str!("../window/rules.sh"), "faults", true);
 }

@@ -1,5 +1,5 @@
 #!/usr/bin/env bash
-# Checks the rules of `window=` on a disposable machine with a cluster and Docker: rules.sh events|faults|settings
+# Checks the rules of `window=` on a disposable machine with a cluster and Docker: rules.sh events|reloads|faults|settings
 set -euxo pipefail
 key=/run/secrets/key
 
@@ -24,10 +24,12 @@ start() { # container, service, Docker's options
 }
 set_window() { keyhole service update --wait --secret-add "source=key,window=$1" web; }
 worker() { pgrep --oldest --full 'node worker'; }
-read_in_task() (
+in_task() (
     echo $BASHPID >"$(findmnt -fn -t cgroup2 -o TARGET)$(sed -n 's/^0:://p' "/proc/$task/cgroup")/cgroup.procs"
-    cat $key
+    "$@"
 )
+read_in_task() { in_task cat $key; }
+has_read() { [ "$(grep -c value "/tmp/$1.log")" = "$2" ]; }
 
 events() {
     create web 8s
@@ -55,6 +57,9 @@ events() {
     is_open app
     says open-window keyhole audit changes
     eventually is_closed app
+    keyhole task open-window web
+    is_open app
+    eventually is_closed app
     echo value 2 | keyhole secret rotate --wait key -
     is_open app
     says "keyhole service open-window web" keyhole secret status key
@@ -67,6 +72,55 @@ events() {
     ((lines > 0 && lines < 30))
     set_window off
     is_open app
+}
+
+reloads() {
+    keyhole service create web --secret source=key,window=8s --secret plain
+    # At SIGUSR1, the program only claims to be reloading.
+    cat >/tmp/server <<END
+exec >/tmp/\$1.log 2>&1
+load() { cat $key; systemd-notify --ready; }
+trap 'systemd-notify --reloading; load' HUP USR1
+load
+while :; do sleep 999 & wait; done
+END
+    # shellcheck disable=SC2016
+    local by_signal=(-p Type=notify -p 'ExecReload=kill -HUP $MAINPID')
+    local credential=(-p LoadCredential=web:/run/keyhole/credentials.sock) units=(wrapped notified signalled)
+    start_unit() { systemd-run -u "$1" -p NotifyAccess=all "${@:2}" bash /tmp/server "$1"; }
+    start_unit wrapped "${by_signal[@]}" keyhole run --service web --
+    start_unit notified "${credential[@]}" -p Type=notify-reload
+    start_unit signalled "${credential[@]}" "${by_signal[@]}"
+    task=$(systemctl show -P MainPID signalled)
+    eventually says "Permission denied" read_in_task
+    for unit in "${units[@]}"; do
+        systemctl reload "$unit"
+        eventually has_read "$unit" 2
+    done
+    eventually says "Permission denied" read_in_task
+    for unit in "${units[@]}"; do
+        systemctl kill --kill-whom=main -s USR1 "$unit"
+        eventually grep "Permission denied" "/tmp/$unit.log"
+    done
+
+    # While systemd does not answer, only the late opens wait.
+    mkfifo /tmp/answer
+    printf '#!/bin/sh\ntouch /tmp/asked; exec cat /tmp/answer\n' >/usr/local/bin/systemctl
+    chmod +x /usr/local/bin/systemctl
+    for _ in {1..30}; do read_in_task >>/tmp/flood 2>&1 & done
+    eventually test -e /tmp/asked
+    says text in_task cat /run/secrets/plain
+    [ "$(grep -c "Permission denied" /tmp/flood)" = 0 ]
+    rm /usr/local/bin/systemctl
+    wait
+    [ "$(grep -o "Permission denied" /tmp/flood | wc -l)" = 30 ]
+
+    systemctl stop keyhole-manager
+    says "cannot open its own window" in_task keyhole task open-window web
+    says "Permission denied" read_in_task
+    keyhole task open-window web
+    says value read_in_task
+    grep '"event":"open-window"' /var/lib/keyhole/node/audit/opens.jsonl
 }
 
 faults() {

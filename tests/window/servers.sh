@@ -1,18 +1,20 @@
 #!/usr/bin/env bash
 # nginx, HAProxy and PostgreSQL serve through three rotations with a window, while other processes are refused.
+# As units, they and Apache also serve through logrotate and `systemctl reload`.
 # Usage, on a disposable machine with a cluster: servers.sh unit|container|pod ROOT, where ROOT has Debian's /usr.
 set -euo pipefail
 platform=$1
 usr=${2%/}/usr
 dir=$(mktemp -d)
 key=/run/secrets/site.pem
+audit_log=/var/lib/keyhole/node/audit/opens.jsonl
 postgres=$(cd "$usr" && echo lib/postgresql/*/bin)
 uid=$(awk -F: '$1 == "postgres" { print $3 }' "$usr/../etc/passwd")
 servers=(nginx haproxy postgres)
-declare -A ports=([nginx]=8443 [haproxy]=8444 [postgres]=8445)
-declare -A signals=([nginx]=HUP [haproxy]=USR2 [postgres]=HUP)
-declare -A units=([nginx]=nginx [haproxy]=haproxy [postgres]="postgresql@$(ls "$usr/lib/postgresql")-main")
-declare -A users=([nginx]=0 [haproxy]=0 [postgres]=$uid)
+declare -A ports=([nginx]=8443 [haproxy]=8444 [postgres]=8445 [apache]=8446)
+declare -A signals=([nginx]=HUP [haproxy]=USR2 [postgres]=HUP [apache]=USR1)
+declare -A units=([nginx]=nginx [haproxy]=haproxy [postgres]="postgresql@$(ls "$usr/lib/postgresql")-main" [apache]=apache2)
+declare -A users=([nginx]=0 [haproxy]=0 [postgres]=$uid [apache]=0)
 declare -A commands=(
     [nginx]="/usr/sbin/nginx -e stderr -c /etc/nginx.conf"
     [haproxy]="/usr/sbin/haproxy -W -f /etc/haproxy.cfg"
@@ -40,6 +42,9 @@ serves() { # server, name in the certificate
 is_refused() { [[ $("read_in_$platform" "$1" 2>&1) == *"Permission denied"* ]]; }
 
 prepare_unit() {
+    servers+=(apache)
+    a2enmod ssl
+    printf '%s\n' "Listen 8446" "<VirtualHost *:8446>" "SSLEngine on" "SSLCertificateFile $key" "</VirtualHost>" >/etc/apache2/ports.conf
     echo "$nginx_site" >/etc/nginx/sites-enabled/site
     echo "$haproxy_site" >>/etc/haproxy/haproxy.cfg
     echo "$postgres_site" | tee -a /etc/postgresql/*/main/postgresql.conf
@@ -52,6 +57,30 @@ read_in_unit() (
     echo $BASHPID >"$(findmnt -fn -t cgroup2 -o TARGET)$(systemctl show -P ControlGroup "${units[$1]}")/cgroup.procs"
     cat $key
 )
+
+rotate_logs() { logrotate --force /etc/logrotate.d/{nginx,haproxy,postgresql-common,apache2}; }
+reload_units() { systemctl reload "${units[@]}"; }
+main_processes() { systemctl show -P MainPID "${units[@]}"; }
+has_reread() { # program, count before
+    (($(count_opens "$1") > $2))
+}
+count_opens() { grep -c "\"program\":\"[^\"]*$1" $audit_log; }
+# Only the second process, `cat`, is ever refused.
+survive_ordinary_events() {
+    local before event opens
+    before=$(main_processes)
+    for event in rotate_logs reload_units; do
+        opens=$(count_opens apache2)
+        $event
+        eventually has_reread apache2 "$opens"
+        for server in "${servers[@]}"; do
+            eventually is_refused "$server"
+            serves "$server" v4
+        done
+    done
+    [ "$(main_processes)" = "$before" ]
+    jq -es 'map(select(.outcome == "refused").program) | unique == ["cat"]' $audit_log
+}
 
 # The containers mount /usr.
 build_image() {
@@ -125,4 +154,5 @@ for version in v1 v2 v3 v4; do
         serves "$server" $version
     done
 done
+[ "$platform" != unit ] || survive_ordinary_events
 ! grep . failed

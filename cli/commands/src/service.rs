@@ -54,7 +54,8 @@ pub enum ServiceCommand {
     Rollback(change::ServiceRollbackArgs),
     /// Let running tasks open their files that have window=
     #[command(after_help = "Examples:\n  \
-        keyhole service open-window nginx && systemctl reload nginx")]
+        keyhole service open-window nginx && docker kill -s HUP nginx\n\n\
+        Without an operator's login, root on a node can use 'keyhole task open-window'.")]
     OpenWindow(window::OpenWindowArgs),
     /// List services
     #[command(

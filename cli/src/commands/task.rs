@@ -34,6 +34,15 @@ pub(crate) enum TaskCommand {
         keyhole task ls -q -f service=web", &COLUMNS)
     )]
     Ls(TaskLsArgs),
+    /// Let tasks of this node open their files that have window=
+    #[command(
+        after_help = "Examples:\n  keyhole task open-window nginx && docker kill -s HUP nginx"
+    )]
+    OpenWindow {
+        /// Name of a service, or id of a task
+        #[arg(value_name = "SERVICE|TASK")]
+        service: String,
+    },
     /// Remove tasks; their processes keep running without their secrets
     #[command(
         visible_alias = "remove",
@@ -102,9 +111,23 @@ impl TaskCommand {
         match self {
             Self::Add(add) => add.run(global, console).await,
             Self::Ls(ls) => ls.run(global, console).await,
+            Self::OpenWindow { service } => open_window(service, global, console).await,
             Self::Rm(rm) => rm.run(global, console).await,
         }
     }
+}
+
+async fn open_window(
+    which: String,
+    global: &GlobalOptions,
+    console: &mut Console,
+) -> Result<(), Failure> {
+    let mut node = connection::node(&global.node_socket).await?;
+    let opened = node.open_task_windows(v1::OpenTaskWindowsRequest { which }).await?.into_inner();
+    if opened.tasks.is_empty() {
+        console.warn("none of these tasks has a file with window=");
+    }
+    opened.tasks.iter().try_for_each(|task| console.line(&task.id))
 }
 
 impl TaskAddArgs {

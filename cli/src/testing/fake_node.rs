@@ -76,6 +76,13 @@ impl Control for FakeNode {
         }))
     }
 
+    async fn open_task_windows(
+        &self,
+        _: Request<OpenTaskWindowsRequest>,
+    ) -> Result<Response<NodeTaskList>, Status> {
+        Err(Status::unimplemented(""))
+    }
+
     async fn report_shutdown(
         &self,
         _: Request<ReportShutdownRequest>,

@@ -61,12 +61,10 @@ pub struct AuditedNode {
 
 /// A message to the writer thread.
 #[derive(Debug)]
-#[expect(
-    clippy::large_enum_variant,
-    reason = "nearly all orders are the large one, and a box would cost each open"
-)]
 enum Command {
     Write(OpenAttempt),
+    /// Replies whether the line is on the disk.
+    WriteNow(String, oneshot::Sender<bool>),
     /// Publishes the chain's head for a manager, and replies with it.
     Report(Option<oneshot::Sender<ChainHead>>),
 }
@@ -97,6 +95,24 @@ pub struct OpenAttempt {
     pub pod: Option<String>,
     /// Why the open was refused. `None` if the open was allowed.
     pub refused: Option<String>,
+}
+
+/// Root has asked to open a task's windows.
+#[derive(Debug, Serialize)]
+pub struct WindowRequest {
+    pub task: String,
+    pub service: String,
+    pub pid: u32,
+    /// The user who has logged in, and then used `sudo`.
+    pub login_uid: Option<u32>,
+}
+
+#[derive(Serialize)]
+struct WindowLine {
+    at: String,
+    event: &'static str,
+    #[serde(flatten)]
+    request: WindowRequest,
 }
 
 #[derive(Serialize)]
@@ -263,6 +279,13 @@ impl Audit {
         last.await.ok()
     }
 
+    /// Returns whether the log has the line.
+    pub async fn record_window_request(&self, request: WindowRequest) -> bool {
+        let line = encode(&WindowLine { at: now_rfc3339(), event: "open-window", request });
+        let (reply, is_written) = oneshot::channel();
+        self.queue.try_send(Command::WriteNow(line, reply)).is_ok() && is_written.await == Ok(true)
+    }
+
     /// The reads to report to a manager.
     pub fn reads(&self) -> Arc<DailyReads> {
         self.reads.clone()
@@ -322,7 +345,14 @@ impl Writer {
                 })
             };
             match next {
-                Some(Command::Write(open)) => self.write(&open),
+                Some(Command::Write(open)) => {
+                    self.write(&encode_open(&open));
+                }
+                Some(Command::WriteNow(line, reply)) => {
+                    let is_written =
+                        self.write(&line) && self.log.as_mut().and_then(AuditLog::sync).is_some();
+                    let _receiver_gone = reply.send(is_written);
+                }
                 Some(Command::Report(reply)) => {
                     self.publish_head(reply);
                     report_at = Instant::now() + REPORT_INTERVAL;
@@ -332,14 +362,16 @@ impl Writer {
         }
     }
 
-    fn write(&mut self, open: &OpenAttempt) {
+    fn write(&mut self, line: &str) -> bool {
         if self.log.is_none() {
             self.log = AuditLog::open(&self.dir, &self.node).ok();
         }
         self.log_drops();
-        if !self.log.as_mut().is_some_and(|log| log.write(&encode_open(open))) {
+        let is_written = self.log.as_mut().is_some_and(|log| log.write(line));
+        if !is_written {
             self.counts.dropped.fetch_add(1, Ordering::Relaxed);
         }
+        is_written
     }
 
     /// Writes how many lines were dropped since the last such line.

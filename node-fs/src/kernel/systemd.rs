@@ -137,7 +137,10 @@ pub fn show(units: &[&str]) -> io::Result<BTreeMap<String, UnitState>> {
     if units.is_empty() {
         return Ok(BTreeMap::new());
     }
-    let output = systemctl(&[&["show", PROPERTIES, "--"], units].concat())?;
+    Ok(parse_states(&systemctl(&[&["show", PROPERTIES, "--"], units].concat())?))
+}
+
+pub(super) fn parse_states(output: &str) -> BTreeMap<String, UnitState> {
     let mut states = Vec::new();
     let mut properties = BTreeMap::new();
     // An empty line ends a unit, unless it is part of a command. Those come before the id.
@@ -149,7 +152,7 @@ pub fn show(units: &[&str]) -> io::Result<BTreeMap<String, UnitState>> {
         }
     }
     let existing = states.into_iter().filter(|state| state.text("LoadState") != "not-found");
-    Ok(existing.map(|state| (state.text("Id").to_owned(), state)).collect())
+    existing.map(|state| (state.text("Id").to_owned(), state)).collect()
 }
 
 /// Whether the journal shows that a stop or a restart of the unit began between these times.

@@ -22,11 +22,7 @@ use fuser::{
     ReplyStatx, ReplyWrite, ReplyXattr, Request, StatxMask, TimeOrNow, WriteFlags,
 };
 use keyhole_domain::TaskId;
-use keyhole_view::window::Access;
-use keyhole_view::{
-    Denial, FileState, GENERATION, Ino, LookupEntry, ShownFile, StatFs, XattrAnswer,
-    is_setup_process,
-};
+use keyhole_view::{GENERATION, Ino, LookupEntry, StatFs, XattrAnswer, is_setup_process};
 
 use crate::kernel::processes::read_text;
 use crate::memory::resend_counts::{ResendCounts, ResendVerdict};
@@ -34,32 +30,9 @@ use crate::process::meter::RequestMeter;
 use crate::serve::containers::VolumeUsers;
 use crate::serve::convert::{attributes, errno, file_type};
 use crate::serve::mounter::Mounter;
+use crate::serve::open::{FileOpener, OpenRequest, internal};
 use crate::serve::published_view::PublishedView;
-use crate::serve::stale_opens::StaleOpens;
 use crate::serve::waiting::{HeldRequest, WaitingRequests};
-use crate::serve::window_gate::WindowGate;
-
-/// An open of a file, for the audit log.
-#[derive(Debug, Clone, Copy)]
-pub struct OpenedFile<'a> {
-    /// The file, with its task, secret and version.
-    pub file: &'a ShownFile,
-    /// The id of the thread that opened the file.
-    pub tid: u32,
-    /// The user id of the thread that opened the file.
-    pub uid: u32,
-    /// Why the open was refused. `None` if the open was allowed.
-    pub refused: Option<Denial>,
-    /// The cgroup of the container, if the file is in a volume and the open was allowed.
-    pub container: Option<&'a str>,
-}
-
-/// A function that is called for each open of a known file, before the kernel gets the reply. It is
-/// not called if the open fails with ESTALE, because the kernel repeats such an open.
-///
-/// The function runs on a thread that answers the kernel. So it must not block, and must not use a
-/// path under the mount.
-pub type OnOpen = Box<dyn Fn(OpenedFile<'_>) + Send + Sync>;
 
 /// The filesystem of a node.
 pub struct SecretsFilesystem {
@@ -68,10 +41,8 @@ pub struct SecretsFilesystem {
     mounter: Arc<Mounter>,
     meter: Arc<RequestMeter>,
     resend_counts: ResendCounts,
-    stale_opens: StaleOpens,
     waiting: Arc<WaitingRequests>,
-    on_open: OnOpen,
-    window_gate: Option<WindowGate>,
+    opener: Arc<FileOpener>,
 }
 
 impl SecretsFilesystem {
@@ -84,25 +55,9 @@ impl SecretsFilesystem {
         meter: Arc<RequestMeter>,
         resend_counts: ResendCounts,
         waiting: Arc<WaitingRequests>,
-        on_open: OnOpen,
+        opener: Arc<FileOpener>,
     ) -> Self {
-        let stale_opens = StaleOpens::default();
-        Self {
-            published_view,
-            containers,
-            mounter,
-            meter,
-            resend_counts,
-            stale_opens,
-            waiting,
-            on_open,
-            window_gate: None,
-        }
-    }
-
-    /// Without a gate, the restart of a unit or container opens no window.
-    pub fn with_window_gate(self, gate: WindowGate) -> Self {
-        Self { window_gate: Some(gate), ..self }
+        Self { published_view, containers, mounter, meter, resend_counts, waiting, opener }
     }
 
     /// Runs a request's handler. A request that has killed too many workers gets `EIO` instead.
@@ -119,13 +74,6 @@ impl SecretsFilesystem {
 
     fn caller(&self, request: &Request) -> Result<Option<TaskId>, Errno> {
         self.containers.callers().task_of(request.pid()).map_err(internal("identify a caller"))
-    }
-
-    /// Returns the caller's uid, and looks it up if necessary. On a filesystem that allows idmapped
-    /// mounts, requests carry no uid.
-    fn uid_of(&self, request: &Request) -> u32 {
-        let uid = request.uid().or_else(|| self.containers.callers().uid_of(request.pid()));
-        uid.unwrap_or(u32::MAX)
     }
 
     /// The task whose files this caller may read, at this inode. If the caller is in a container
@@ -212,77 +160,10 @@ impl SecretsFilesystem {
             && to.to_str().is_some_and(|to| self.mounter.may_rename(Ino(parent.0), from, to))
     }
 
-    fn is_in_window(
-        &self,
-        ino: Ino,
-        caller: Option<TaskId>,
-        container: Option<&str>,
-    ) -> Result<bool, Errno> {
-        let access = self.published_view.windows().access(&self.published_view.view(), ino);
-        let Access::RunsAfter(limit) = access else { return Ok(true) };
-        let Some((gate, task)) = self.window_gate.as_ref().zip(caller) else { return Ok(false) };
-        gate.has_started_after(task, container, limit)
-            .map_err(internal("find the start of a program"))
-    }
-
-    fn open_file(&self, request: &Request, ino: Ino, flags: OpenFlags) -> Result<(), Errno> {
-        let (caller, container) = self.reader(request, ino)?;
-        self.with_handle(ino, || {
-            // The view comes second, because a revoked file loses its window.
-            let is_in_window = self.is_in_window(ino, caller, container.as_deref())?;
-            let view = self.published_view.view();
-            let report_open = |file, refused| {
-                let tid = request.pid();
-                let uid = self.uid_of(request);
-                let container = container.as_deref();
-                (self.on_open)(OpenedFile { file, tid, uid, refused, container });
-            };
-            let file = match (view.open(caller, ino, flags.0), view.file(ino)) {
-                (Ok(file), _) if !is_in_window => {
-                    report_open(file, Some(Denial::WindowClosed));
-                    return Err(errno(Denial::WindowClosed));
-                }
-                (Ok(_), Some((_, FileState::Retired)))
-                    if self.stale_opens.must_retry(request.pid()) =>
-                {
-                    return Err(errno(Denial::Stale));
-                }
-                (Ok(file), _) => file,
-                (Err(denied), known) => {
-                    if let Some((file, _)) = known
-                        && denied != Denial::Stale
-                    {
-                        report_open(file, Some(denied));
-                    }
-                    return Err(errno(denied));
-                }
-            };
-            if !self.published_view.values().contains(&file.shown_value()) {
-                tracing::error!(secret = %file.value.secret, version = %file.value.version,
-                    "cannot open a file: the value of its secret is missing");
-                return Err(Errno::EIO);
-            }
-            self.stale_opens.clear(request.pid());
-            report_open(file, None);
-            Ok(())
-        })
-    }
-
     fn open_directory(&self, request: &Request, ino: Ino) -> Result<(), Errno> {
         let caller = self.caller(request)?;
-        self.with_handle(ino, || self.published_view.view().opendir(caller, ino).map_err(errno))
-    }
-
-    /// Counts an open handle, and then asks the view. If the view refuses, the handle is removed
-    /// from the count. In the opposite order, the file could be dropped before its handle is
-    /// counted.
-    fn with_handle(
-        &self,
-        ino: Ino,
-        check: impl FnOnce() -> Result<(), Errno>,
-    ) -> Result<(), Errno> {
-        self.published_view.hold(ino).map_err(internal("count a handle"))?;
-        check().inspect_err(|_| self.published_view.release(ino, 1))
+        self.opener
+            .with_handle(ino, || self.published_view.view().opendir(caller, ino).map_err(errno))
     }
 
     fn close(&self, request: &Request, ino: INodeNo, reply: ReplyEmpty) {
@@ -290,13 +171,6 @@ impl SecretsFilesystem {
             Ok(()) => self.published_view.close(Ino(ino.0), || reply.ok()),
             Err(errno) => reply.error(errno),
         }
-    }
-}
-
-fn internal(doing: &'static str) -> impl FnOnce(io::Error) -> Errno {
-    move |error| {
-        tracing::error!(%error, "cannot {doing}");
-        Errno::EIO
     }
 }
 
@@ -365,14 +239,16 @@ impl Filesystem for SecretsFilesystem {
 
     fn open(&self, request: &Request, ino: INodeNo, flags: OpenFlags, _: bool, reply: ReplyOpen) {
         let _serving = self.meter.serving();
-        match self.answer(request, || self.open_file(request, Ino(ino.0), flags)) {
-            Ok(()) => {
-                // The content of an inode never changes, so the kernel may keep its cached pages.
-                // Nothing is ever written, so the kernel need not send FLUSH.
-                let flags = FopenFlags::FOPEN_KEEP_CACHE | FopenFlags::FOPEN_NOFLUSH;
-                reply.opened(FileHandle(ino.0), flags);
-            }
-            Err(errno) => reply.error(errno),
+        let ino = Ino(ino.0);
+        let (task, container) = match self.answer(request, || self.reader(request, ino)) {
+            Ok(reader) => reader,
+            Err(errno) => return reply.error(errno),
+        };
+        let (tid, uid) = (request.pid(), request.uid());
+        let open = OpenRequest { ino, flags, tid, uid, task, container, reply };
+        if let Some(undecided) = self.opener.try_answer(open) {
+            self.resend_counts.forget(request.request_id().0);
+            self.waiting.opens.hold(undecided);
         }
     }
 

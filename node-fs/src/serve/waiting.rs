@@ -24,6 +24,7 @@ use tokio::time::timeout;
 use crate::kernel::exhaustion::ok_unless_exhausted;
 use crate::kernel::processes::read_text;
 use crate::serve::convert::{attributes, errno};
+use crate::serve::held_opens::HeldOpens;
 use crate::serve::view_updater::{UpdaterGone, UpdaterHandle};
 
 const SIGNAL_CHECK_INTERVAL: Duration = Duration::from_millis(100);
@@ -51,9 +52,10 @@ impl HeldRequest {
     }
 }
 
-/// All requests that wait for files.
+/// All requests that wait for files, or for systemd.
 #[derive(Debug, Default)]
 pub struct WaitingRequests {
+    pub opens: Arc<HeldOpens>,
     held: Mutex<Vec<HeldRequest>>,
     added: Notify,
 }
@@ -67,7 +69,7 @@ impl WaitingRequests {
 
     /// The number of waiting requests.
     pub fn count(&self) -> usize {
-        self.held.lock().len()
+        self.held.lock().len() + self.opens.count()
     }
 
     /// Answers each request once its files have arrived. Returns at shutdown. `pending_reason`
@@ -80,7 +82,7 @@ impl WaitingRequests {
         let mut changes = updater.changes();
         let mut logged = BTreeSet::new();
         loop {
-            if self.count() == 0 {
+            if self.held.lock().is_empty() {
                 self.added.notified().await;
             }
             let view = updater.published_view().view().clone();
@@ -116,6 +118,7 @@ impl WaitingRequests {
     /// Makes the kernel retry all requests. Call this once the worker has stopped reading requests,
     /// and only on kernels that do not resend them.
     pub fn requeue_in_kernel(&self) {
+        self.opens.requeue_in_kernel();
         // After ESTALE, the kernel looks up the whole path once more.
         let requests = std::mem::take(&mut *self.held.lock());
         for request in requests {

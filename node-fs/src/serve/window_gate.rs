@@ -1,17 +1,20 @@
-//! Finds out whether a caller's unit or container has started recently enough for a window.
+//! Finds out whether a caller's unit or container has started or reloaded recently enough for a window.
 //!
 //! A run is as old as its oldest process. So no process can make it younger, except by ending it.
 
+use std::collections::{BTreeMap, BTreeSet};
 use std::io;
 use std::path::Path;
 use std::sync::Arc;
 use std::time::Duration;
 
 use keyhole_domain::TaskId;
+use keyhole_view::cgroup::{Runtime, identify};
 use keyhole_view::window::container_cgroup;
 
 use crate::kernel::cgroups::{CgroupRoot, processes_below};
-use crate::kernel::processes::{ProcessStat, since_boot};
+use crate::kernel::processes::{ProcessStat, since_boot, tick};
+use crate::kernel::unit_reloads;
 use crate::serve::view_updater::UpdaterHandle;
 
 #[derive(Debug)]
@@ -44,6 +47,49 @@ impl WindowGate {
             // `keyhole run` makes a task for each run, whose window opens with its first files.
             _ => Ok(false),
         }
+    }
+
+    /// The system service whose cgroup contains the task.
+    pub(super) fn unit(&self, task: TaskId) -> Option<String> {
+        let path = self.cgroups.cgroup_of(&self.updater.tasks().get(&task)?.cgroup()?.path).ok()?;
+        match identify(&path) {
+            Ok(Some(Runtime::Unit { name })) if name.ends_with(".service") => Some(name),
+            _ => None,
+        }
+    }
+
+    /// Opens the windows of these tasks, as of their last reloads.
+    pub(super) async fn open_reloaded(&self, tasks: BTreeSet<TaskId>) {
+        let ages = self.reload_ages(tasks).await;
+        let now = since_boot(tick());
+        for (task, age) in ages {
+            self.updater.published_view().windows().open_since(task, now.saturating_sub(age));
+        }
+    }
+
+    /// How long ago systemd has last reloaded these tasks, as far as it says.
+    pub(crate) async fn reload_ages(&self, tasks: BTreeSet<TaskId>) -> BTreeMap<TaskId, Duration> {
+        let units =
+            Vec::from_iter(tasks.iter().filter_map(|task| Some((*task, self.unit(*task)?))));
+        let names = Vec::from_iter(units.iter().map(|(_, unit)| unit.as_str()));
+        let reloads = unit_reloads::last_reloads(&names).await.unwrap_or_else(|error| {
+            tracing::warn!(%error, "cannot ask systemd about reloads, so they open no window");
+            BTreeMap::new()
+        });
+        let ages = units.iter().filter_map(|(task, unit)| {
+            let reload = reloads.get(unit)?;
+            self.is_program(*task, unit, reload.main_pid).then_some((*task, reload.age))
+        });
+        ages.collect()
+    }
+
+    /// A reload of `ssh.service` is none of a `keyhole run` in its shell.
+    fn is_program(&self, task: TaskId, unit: &str, main_pid: u64) -> bool {
+        let tasks = self.updater.tasks();
+        let Some(cgroup) = tasks.get(&task).and_then(|task| task.cgroup()) else { return false };
+        let main = self.cgroups.process_cgroup(&main_pid.to_string());
+        cgroup.path.ends_with(unit)
+            || main.is_ok_and(|main| self.cgroups.directory_of(&main).starts_with(&cgroup.path))
     }
 }
 

@@ -88,6 +88,11 @@ impl WindowTable {
         }
     }
 
+    /// For an event that the next worker can ask about again, so it is not saved at once.
+    pub(super) fn open_since(&self, task: TaskId, at: Duration) {
+        self.windows.write().open(task, at);
+    }
+
     /// See [`Windows::prepare`].
     pub(super) fn prepare(
         &self,

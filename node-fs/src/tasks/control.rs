@@ -6,6 +6,7 @@
 
 mod runtimes;
 mod tasks;
+mod windows;
 
 use std::collections::BTreeSet;
 use std::os::unix::net::UnixListener;
@@ -29,6 +30,7 @@ pub(crate) use tasks::{age, check_service};
 
 use crate::cluster::agent::StopKind;
 use crate::cluster::join::Membership;
+use crate::evidence::audit::Audit;
 use crate::memory::registry::{RegistryError, Task, TaskKind};
 use crate::serve::view_updater::task_outcome;
 use crate::tasks::servers::ShutdownSignal;
@@ -55,11 +57,12 @@ pub struct NodeInfo {
 pub struct ControlApi {
     tasks: Arc<TaskControl>,
     info: Arc<NodeInfo>,
+    audit: Audit,
 }
 
 impl ControlApi {
-    pub fn new(tasks: Arc<TaskControl>, info: NodeInfo) -> Self {
-        Self { tasks, info: Arc::new(info) }
+    pub fn new(tasks: Arc<TaskControl>, info: NodeInfo, audit: Audit) -> Self {
+        Self { tasks, info: Arc::new(info), audit }
     }
 
     /// Serves the control socket `listener`, which the supervisor has made, until this worker
@@ -202,6 +205,16 @@ impl Control for ControlApi {
     ) -> Result<Response<v1::NodeTask>, Status> {
         let task = self.tasks.remove(&request.into_inner().id).await?;
         Ok(Response::new(v1::NodeTask { state: "Ended".to_owned(), ..self.describe(&task) }))
+    }
+
+    async fn open_task_windows(
+        &self,
+        request: Request<v1::OpenTaskWindowsRequest>,
+    ) -> Result<Response<v1::NodeTaskList>, Status> {
+        let pid = peer_pid(&request).unwrap_or_default();
+        let opened = windows::open(&self.tasks, &self.audit, &request.get_ref().which, pid).await?;
+        let tasks = opened.iter().map(|task| self.describe(task)).collect();
+        Ok(Response::new(v1::NodeTaskList { tasks }))
     }
 
     async fn node_status(

@@ -69,7 +69,7 @@ impl AsyncComponents {
                 }
             });
         }
-        let control = ControlApi::new(self.tasks.clone(), self.info);
+        let control = ControlApi::new(self.tasks.clone(), self.info, self.cleanup.audit.clone());
         servers.start(|shutdown| async move {
             if let Err(error) = control.serve(self.sockets.control, shutdown).await {
                 tracing::error!(

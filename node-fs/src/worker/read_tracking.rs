@@ -21,7 +21,7 @@ use crate::kernel::cgroups::CgroupRoot;
 use crate::kernel::clock::now;
 use crate::kernel::processes::{since_boot, tick};
 use crate::serve::caller::CallerResolver;
-use crate::serve::fuse::{OnOpen, OpenedFile};
+use crate::serve::open::{OnOpen, OpenedFile};
 use crate::serve::view_updater::UpdaterHandle;
 
 /// The components that track who has read what.

@@ -20,6 +20,7 @@ use keyhole_node_fs::serve::caller::{CallerResolver, IdentitySource};
 use keyhole_node_fs::serve::containers::VolumeUsers;
 use keyhole_node_fs::serve::fuse::SecretsFilesystem;
 use keyhole_node_fs::serve::mounter::Mounter;
+use keyhole_node_fs::serve::open::FileOpener;
 use keyhole_node_fs::serve::published_view::PublishedView;
 use keyhole_secmem::{SecretBytes, harden};
 use keyhole_view::cgroup::CgroupId;
@@ -62,7 +63,12 @@ pub(crate) fn serve(inheritance: WorkerInheritance) -> ExitCode {
         meter.clone(),
         inheritance.resend_counts,
         Arc::default(),
-        Box::new(|opened| assert!(opened.tid != 0 && opened.file.size > 0)),
+        FileOpener::new(
+            published_view.clone(),
+            callers.clone(),
+            Box::new(|opened| assert!(opened.tid != 0 && opened.file.size > 0)),
+            None,
+        ),
     );
     let adopted = handover::adopt(secrets, inheritance.device, &inheritance.init, 2).unwrap();
     published_view.connect(adopted.notifier(), mounter).unwrap();

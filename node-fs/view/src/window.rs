@@ -74,9 +74,9 @@ impl Windows {
     }
 
     /// Opens all windows of a task, because a program that reloads reads all its files.
-    pub fn open(&mut self, task: TaskId, now: Duration) {
+    pub fn open(&mut self, task: TaskId, at: Duration) {
         if let Some(windows) = self.tasks.get_mut(&task) {
-            windows.opened = Some(now);
+            windows.opened = windows.opened.max(Some(at));
         }
     }
 
