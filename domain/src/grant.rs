@@ -7,7 +7,7 @@
 //! - Everything is checked when the secret is granted.
 //! - With `version=N`, the file always shows version N. `version=current` is the default.
 //! - `reads=` says how the programs use the file.
-//! - `window=` limits when the file can be opened.
+//! - `window=` limits when the file can be opened. `force-window=true` skips the check of a new one.
 
 use std::fmt;
 use std::str::FromStr;
@@ -45,6 +45,8 @@ pub struct GrantSpec {
     pub reads: ReadPattern,
     /// `None` if the text has no `window=`.
     pub window: Option<Window>,
+    /// Whether to add the window although a program rereads the file. It is not stored.
+    pub force_window: bool,
 }
 
 /// Why the text after `--secret` is refused.
@@ -70,7 +72,7 @@ pub enum GrantSpecError {
     NameWithOptions { name: SecretName },
     #[error(
         "invalid field {key:?} in --secret: the fields are source, field, target, uid, gid, mode, \
-         version, reads and window"
+         version, reads, window and force-window"
     )]
     UnknownKey { key: String },
     #[error("field {key:?} is given twice in --secret")]
@@ -100,6 +102,8 @@ pub enum GrantSpecError {
     Reads(#[from] ReadPatternError),
     #[error(transparent)]
     Window(#[from] WindowError),
+    #[error("invalid force-window in --secret: must be true or false")]
+    ForceWindow,
 }
 
 fn lookup_command(key: &str) -> &'static str {
@@ -141,6 +145,7 @@ struct Fields<'a> {
     version: Option<&'a str>,
     reads: Option<&'a str>,
     window: Option<&'a str>,
+    force_window: Option<&'a str>,
 }
 
 impl<'a> Fields<'a> {
@@ -166,6 +171,7 @@ impl<'a> Fields<'a> {
                 "version" => ("version", &mut fields.version),
                 "reads" => ("reads", &mut fields.reads),
                 "window" => ("window", &mut fields.window),
+                "force-window" => ("force-window", &mut fields.force_window),
                 _ => {
                     return Err(GrantSpecError::UnknownKey { key: key.to_owned() });
                 }
@@ -193,6 +199,8 @@ pub struct GrantEdit {
     pub pinned: Option<Option<Version>>,
     pub reads: Option<ReadPattern>,
     pub window: Option<Window>,
+    /// Whether to add the window although a program rereads the file. It is not stored.
+    pub force_window: bool,
 }
 
 impl FromStr for GrantEdit {
@@ -216,6 +224,10 @@ impl FromStr for GrantEdit {
             pinned: fields.version.map(parse_pin).transpose()?,
             reads: fields.reads.map(str::parse).transpose()?,
             window: fields.window.map(str::parse).transpose()?,
+            force_window: fields
+                .force_window
+                .map_or(Ok(false), str::parse)
+                .map_err(|_| GrantSpecError::ForceWindow)?,
             source,
         })
     }
@@ -237,6 +249,7 @@ impl From<GrantEdit> for GrantSpec {
             pinned: edit.pinned.flatten(),
             reads: edit.reads.unwrap_or(ReadPattern::Once),
             window: edit.window,
+            force_window: edit.force_window,
         }
     }
 }
@@ -251,7 +264,8 @@ impl FromStr for GrantSpec {
 
 impl fmt::Display for GrantSpec {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let Self { source, field, target, uid, gid, mode, pinned, reads, window } = self;
+        let Self { source, field, target, uid, gid, mode, pinned, reads, window, force_window } =
+            self;
         write!(f, "source={source},target={target},uid={uid},gid={gid},mode={mode}")?;
         if let Some(field) = field {
             write!(f, ",field={field}")?;
@@ -264,6 +278,9 @@ impl fmt::Display for GrantSpec {
         }
         if let Some(window) = window {
             write!(f, ",window={window}")?;
+        }
+        if *force_window {
+            f.write_str(",force-window=true")?;
         }
         Ok(())
     }

@@ -44,6 +44,12 @@ fn systemd_and_root_open_a_window_but_the_task_cannot() {
 
 #[test]
 #[ignore = "needs root"]
+fn a_program_that_rereads_gets_a_window_only_by_force() {
+    run_script(include_str!("../window/rules.sh"), "rereads", true);
+}
+
+#[test]
+#[ignore = "needs root"]
 fn faults_of_the_node_neither_open_nor_shorten_a_window() {
     run_script(include_str!("../window/rules.sh"), "faults", true);
 }

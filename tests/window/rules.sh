@@ -1,5 +1,5 @@
 #!/usr/bin/env bash
-# Checks the rules of `window=` on a disposable machine with a cluster and Docker: rules.sh events|reloads|faults|settings
+# Checks the rules of `window=` on a disposable machine with a cluster and Docker: rules.sh events|reloads|rereads|faults|settings
 set -euxo pipefail
 key=/run/secrets/key
 
@@ -121,6 +121,41 @@ END
     keyhole task open-window web
     says value read_in_task
     grep '"event":"open-window"' /var/lib/keyhole/node/audit/opens.jsonl
+}
+
+rereads() {
+    keyhole service create web --secret key --secret plain
+    systemd-run -u web -p LoadCredential=web:/run/keyhole/credentials.sock -p ExecReload=true -p ExecReload="cat $key" sleep 999
+    cd "$(mktemp -d)"
+    cat >compose.yaml <<END
+name: shop
+secrets: {key: {external: true}}
+services:
+  app:
+    image: bb
+    network_mode: none
+    command: sh -c 'while busybox sleep 1; do read -r _ <$key; done'
+    secrets: [{source: key, x-keyhole: {}}]
+END
+    keyhole docker compose up -d
+    keyhole service export shop_app | sed 's/"key"/"source=key,window=1s"/' >services.toml
+    local refusal='would cut it off'
+    eventually says "$refusal" keyhole service apply --dry-run -f services.toml
+    says "$refusal" keyhole service apply -f services.toml
+    says '"sh" on' keyhole service update --secret-add source=key,window=1s shop_app
+    sed -i 's/{}/{window: 1s}/' compose.yaml
+    says "$refusal" keyhole docker compose up -d
+    is_open shop-app-1
+    eventually says "unless it is still starting" sh -c 'sed s/=1s/=1h/ services.toml | keyhole service apply --dry-run -f -'
+    sed s/=1s/=1s,force-window=true/ services.toml | keyhole service apply --dry-run -f -
+    sed -i 's/1s/1s, force-window: true/' compose.yaml
+    keyhole docker compose up -d
+    eventually is_closed shop-app-1
+    keyhole service update --secret-add source=key,window=2s shop_app
+
+    # Opens count as repeated only if they are a second apart.
+    for _ in {1..5}; do systemctl reload web && sleep 1; done
+    set_window 1s
 }
 
 faults() {

@@ -190,6 +190,7 @@ fn parse_grant(text: &str) -> Result<v1::GrantInput, Failure> {
         reads: spec.reads.to_record(),
         window: spec.window.map(keyhole_domain::Window::seconds),
         replaces: false,
+        force_window: spec.force_window,
     })
 }
 

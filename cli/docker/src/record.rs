@@ -78,6 +78,9 @@ pub(crate) struct WantedFile {
     /// `None` leaves the setting to operators.
     #[serde(default, skip_serializing_if = "is_default")]
     pub(crate) window: Option<Window>,
+    /// It concerns only this command, so the record does not have it.
+    #[serde(skip)]
+    pub(crate) force_window: bool,
 }
 
 impl WantedFile {
@@ -91,6 +94,7 @@ impl WantedFile {
             field: None,
             reads: None,
             window: None,
+            force_window: false,
         }
     }
 

@@ -102,6 +102,7 @@ impl RunSecrets {
         let file = WantedFile {
             field: grant.field,
             window: grant.window,
+            force_window: grant.force_window,
             reads: Some(grant.reads.to_record()).filter(|reads| !reads.is_empty()),
             ..WantedFile::new(grant.source.to_string(), location.target.to_string(), access)
         };

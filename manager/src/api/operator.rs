@@ -36,6 +36,7 @@ mod store_keys;
 mod stores;
 mod tasks;
 mod templates;
+mod windows;
 mod write;
 
 use std::sync::Arc;

@@ -9,6 +9,7 @@ pub mod canary;
 pub mod file_loss;
 pub mod key_pairs;
 pub mod labels;
+pub mod new_windows;
 pub mod results;
 pub mod rollback;
 pub mod rotator_run;

@@ -6,6 +6,7 @@
 mod dead_mounts;
 mod open_files;
 mod report;
+mod rereads;
 mod version_use;
 mod workload_names;
 
@@ -95,7 +96,7 @@ impl ReaderTracker {
             Read { task, secret: file.value.secret, value: file.held_value(), shown, at: now() };
         let unknown = Process::UNKNOWN;
         let process = process.unwrap_or(&unknown);
-        self.opens.lock().record(&read, container);
+        self.opens.lock().record(&read, file.grant, &process.program, container);
         let mut readers = self.readers.lock();
         if readers.unjournaled().try_record_repeat(file.grant, &read, process) {
             return;

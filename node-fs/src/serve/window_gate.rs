@@ -4,15 +4,16 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::io;
-use std::path::Path;
+use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::time::Duration;
 
-use keyhole_domain::TaskId;
+use keyhole_domain::{TaskId, Timestamp};
 use keyhole_view::cgroup::{Runtime, identify};
 use keyhole_view::window::container_cgroup;
 
 use crate::kernel::cgroups::{CgroupRoot, processes_below};
+use crate::kernel::process_handle::started_at;
 use crate::kernel::processes::{ProcessStat, since_boot, tick};
 use crate::kernel::unit_reloads;
 use crate::serve::view_updater::UpdaterHandle;
@@ -38,15 +39,28 @@ impl WindowGate {
         container: Option<&str>,
         limit: Duration,
     ) -> io::Result<bool> {
+        let cgroup = self.run_cgroup(task, container);
+        cgroup.map_or(Ok(false), |cgroup| all_started_after(&cgroup, limit))
+    }
+
+    /// `None` if the unit or container has no process.
+    pub(crate) fn run_start(&self, task: TaskId, container: Option<&str>) -> Option<Timestamp> {
+        let Some(cgroup) = self.run_cgroup(task, container) else {
+            return Some(self.updater.tasks().get(&task)?.since);
+        };
+        let pids = processes_below(&cgroup).ok()?.into_iter();
+        pids.filter_map(|pid| Some(started_at(ProcessStat::read(pid).ok()?.id(pid)))).min()
+    }
+
+    /// `None` for `keyhole run`, which makes a task for each run. Its window opens with its first files.
+    fn run_cgroup(&self, task: TaskId, container: Option<&str>) -> Option<PathBuf> {
         if let Some(caller) = container {
             let cgroup = container_cgroup(caller, &self.node_cgroup).trim_start_matches('/');
-            return all_started_after(&self.cgroups.path().join(cgroup), limit);
+            return Some(self.cgroups.path().join(cgroup));
         }
-        match self.updater.tasks().get(&task).and_then(|task| task.cgroup()) {
-            Some(cgroup) if !cgroup.own => all_started_after(&cgroup.path, limit),
-            // `keyhole run` makes a task for each run, whose window opens with its first files.
-            _ => Ok(false),
-        }
+        let tasks = self.updater.tasks();
+        let cgroup = tasks.get(&task)?.cgroup()?;
+        (!cgroup.own).then(|| cgroup.path.clone())
     }
 
     /// The system service whose cgroup contains the task.

@@ -25,6 +25,7 @@ mod grants;
 mod history;
 mod opens;
 mod process;
+mod rereads;
 #[cfg(test)]
 mod tests;
 
@@ -39,6 +40,7 @@ pub use grants::{GrantedValues, ReadSource};
 use history::{ProcessTree, SecretHistory};
 pub use opens::RecentOpens;
 pub use process::{KernelMoment, Lineage, Process, ProcessCensus, ProcessId};
+pub use rereads::{Reopens, Rereads};
 
 /// What a process holds of a secret.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]

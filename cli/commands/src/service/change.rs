@@ -113,7 +113,7 @@ pub struct ServiceUpdateArgs {
 /// Arguments of `keyhole service rollback`.
 #[derive(Debug, Args)]
 pub struct ServiceRollbackArgs {
-    /// Do not ask for confirmation if running tasks would lose files
+    /// Go ahead even if running tasks would lose files, or a window would cut them off
     #[arg(long)]
     force: bool,
     #[command(flatten)]
@@ -284,7 +284,11 @@ impl ServiceRollbackArgs {
         self.wait.reject_read()?;
         let mut manager = ManagerClient::connect(global).await?;
         let send = async |ask| {
-            let request = v1::RollbackServiceRequest { object: self.service.clone(), ask };
+            let request = v1::RollbackServiceRequest {
+                object: self.service.clone(),
+                ask,
+                force_window: self.force,
+            };
             manager.api.rollback_service(request).await.map_err(failure_about(&self.service))
         };
         let changed = send_confirmed(console, self.force, send).await?.into_inner();

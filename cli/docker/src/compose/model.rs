@@ -338,7 +338,7 @@ impl SecretUse {
         let settings = Settings::new(
             extension::KEY.to_owned(),
             &self.settings,
-            &["field", "reads", "window"],
+            &["field", "reads", "window", "force-window"],
         )?;
         let reads =
             settings.text("reads")?.map(str::parse).transpose().map_err(|_| {
@@ -351,6 +351,7 @@ impl SecretUse {
             field: settings.text("field")?.map(str::to_owned),
             reads: reads.map(ReadPattern::to_record),
             window,
+            force_window: settings.flag("force-window")?.unwrap_or(false),
             secret: secret.to_owned(),
             target: location.target.to_string(),
             access,

@@ -80,7 +80,15 @@ pub(super) fn plan(
             spec.labels.extend(owner_labels(&request.owner, &service.name));
             let warnings = merge(&service, &before, &mut spec, facts);
             steps.extend(warnings.into_iter().map(PlanStep::Warn));
-            steps.extend(update(found, &spec, facts.can_retain()));
+            let mut step = update(found, &spec, facts.can_retain());
+            if let Some(PlanStep::UpdateService(request)) = &mut step {
+                for grant in &mut request.secret_add {
+                    let mut files = service.wanted.files.iter();
+                    grant.force_window =
+                        files.any(|file| file.force_window && file.target == grant.target);
+                }
+            }
+            steps.extend(step);
         }
     }
     Ok(())

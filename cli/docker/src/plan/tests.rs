@@ -173,6 +173,7 @@ fn shop(secrets: &[&str], stage: ContainerStage) -> DockerRequest {
         field: None,
         reads: None,
         window: None,
+        force_window: false,
     };
     let wanted =
         ServiceRecord { files: secrets.iter().map(file).collect(), ..ServiceRecord::default() };

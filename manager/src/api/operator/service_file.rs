@@ -7,11 +7,12 @@ use keyhole_evidence::service_file::{DiffKind, FileError, FilePlan, ServiceDiff,
 use keyhole_proto::v1;
 use keyhole_proto::v1::services_applied::{Fault, Item};
 use keyhole_state::Command;
+use keyhole_state::plan::new_windows::NewWindow;
 use tonic::Status;
 
 use super::fields::{FieldPlan, plan_field, with_fields};
 use super::services::service_args;
-use super::{non_empty, preview};
+use super::{non_empty, preview, windows};
 use crate::authz::{Authorized, act};
 use crate::codec::revision_out;
 use crate::manager::{Manager, entropy};
@@ -43,10 +44,17 @@ pub(super) async fn apply(
         Err(fault) => return Ok(v1::ServicesApplied { fault: Some(fault), ..Default::default() }),
     };
     let is_done = request.dry_run || changes.is_empty();
-    let commands = manager.check_batch(by, vec![Command::ApplyServices { changes }])?;
-    let warnings = preview::file_loss(manager, by, &commands, request.ask && !is_done)?;
+    let command = Command::ApplyServices { changes };
+    manager.check_batch(by, vec![command.clone()])?;
+    let is_forced = |window: &NewWindow| {
+        let service = request.services.iter().find(|found| found.name == window.service.as_str());
+        service.is_some_and(|service| windows::is_forced_by(&service.grants, window))
+    };
+    let mut warnings = windows::check(manager, by, &command, is_forced).await?;
+    let losses = preview::file_loss(manager, by, [&command], request.ask && !is_done)?;
+    let condition = if request.dry_run { "without --dry-run, " } else { "" };
+    warnings.extend(losses.iter().map(|loss| format!("{condition}{loss}")));
     if is_done {
-        let warnings = warnings.iter().map(|text| format!("without --dry-run, {text}")).collect();
         return Ok(reply(diffs, field_warnings, warnings));
     }
 

@@ -19,7 +19,7 @@ use keyhole_wire::records::{update_config, update_config_record};
 use tonic::Status;
 
 use super::fields::with_fields;
-use super::{non_empty, preview, to_status};
+use super::{non_empty, preview, to_status, windows};
 use crate::authz::{Authorized, AuthorizedCaller, AuthorizedOperator, act};
 use crate::clock;
 use crate::codec::revision_out;
@@ -65,9 +65,16 @@ pub(super) async fn update(
             });
             let (id, command) = planned.map_err(to_status)?;
             let warnings = preview::file_loss(manager, by, [&command], request.ask)?;
-            Ok(((id, warnings), command))
+            Reply::Ok(((id, warnings), command))
         };
-        let ((id, warnings), applied) = manager.propose_from_state(by, plan).await?;
+        let mut warnings = Vec::new();
+        if secret_add.iter().any(|grant| grant.window() > 0) {
+            let (_, command) = plan()?;
+            let is_forced = |window: &_| windows::is_forced_by(&secret_add, window);
+            warnings = windows::check(manager, by, &command, is_forced).await?;
+        }
+        let ((id, losses), applied) = manager.propose_from_state(by, plan).await?;
+        warnings.extend(losses);
         Ok(add_warnings((service_changed(manager, by, &applied, id)?, warnings)))
     };
     with_fields(manager, by, &request.secret_add, update).await.map(add_warnings)
@@ -87,7 +94,8 @@ pub(super) async fn rollback(
 ) -> Reply<v1::ServiceChanged> {
     let (id, _) = find(manager, by, &request.object)?;
     let command = Command::RollbackService { id };
-    let warnings = preview::file_loss(manager, by, [&command], request.ask)?;
+    let mut warnings = windows::check(manager, by, &command, |_| request.force_window).await?;
+    warnings.extend(preview::file_loss(manager, by, [&command], request.ask)?);
     let applied = manager.propose(by, command).await?;
     Ok(add_warnings((service_changed(manager, by, &applied, id)?, warnings)))
 }

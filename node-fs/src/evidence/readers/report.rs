@@ -6,16 +6,16 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
-use keyhole_domain::{HoldKind, SecretId, TaskId, Timestamp};
+use keyhole_domain::{GrantId, HoldKind, SecretId, TaskId, Timestamp};
 use keyhole_proto::v1;
 use keyhole_view::readers::{GrantedValues, HeldValue, Holder, ProcessId};
 use keyhole_view::{FileState, ShownFile, TaskRefusal, View};
 use keyhole_wire::records::hold_kind_to_proto;
 use prost::Message;
 
-use super::ReaderTracker;
 use super::dead_mounts::has_dead_file;
 use super::open_files::{self, FileReferences};
+use super::{ReaderTracker, rereads};
 use crate::evidence::members::{MemberSearch, TaskMembers};
 use crate::kernel::clock::now;
 use crate::kernel::mountinfo;
@@ -81,11 +81,16 @@ impl ReaderTracker {
 
         let mut answer =
             v1::ReadsAnswer { question: request.number, complete: true, ..Default::default() };
+        let mut rereads = match secret.zip(request.rereads_of) {
+            Some((secret, grant)) => rereads::find(self, updater, secret, GrantId(grant)),
+            None => BTreeMap::new(),
+        };
         let mut bytes = 0;
         'tasks: for task in tasks.values() {
             for mut reads in builder.task_reads(task, &past.remove(&task.id).unwrap_or_default()) {
                 if secret.is_some() {
                     reads.has_window = windows.has_window(task.id);
+                    reads.rereads = rereads.remove(&task.id);
                     reads.set_trial(self.exits.crash_watch(task.id));
                 }
                 bytes += reads.encoded_len();

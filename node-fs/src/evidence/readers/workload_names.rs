@@ -26,7 +26,7 @@ const LIST_LIFETIME: Duration = Duration::from_secs(2);
 /// Names the workloads of tasks.
 #[derive(Debug)]
 pub struct WorkloadNames {
-    cgroups: Arc<CgroupRoot>,
+    pub(super) cgroups: Arc<CgroupRoot>,
     plugin: Option<PathBuf>,
     containers: Mutex<ContainerNames>,
 }

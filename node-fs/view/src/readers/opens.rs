@@ -3,8 +3,9 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use keyhole_domain::{SecretId, TaskId, Timestamp};
+use keyhole_domain::{GrantId, SecretId, TaskId, Timestamp};
 
+use super::rereads::Reopens;
 use super::{HeldValue, Read};
 
 /// Opens within this window count as one burst. nginx opens a certificate once for each `server`
@@ -27,21 +28,28 @@ struct Opens {
     bursts: u32,
     burst_start: Timestamp,
     containers: BTreeSet<String>,
+    /// Of any version, without the first burst.
+    reopens: Reopens,
 }
 
 impl RecentOpens {
     /// Records an open. `container` is the reader's cgroup, if the file is in a volume.
-    pub fn record(&mut self, read: &Read, container: Option<&str>) {
+    pub fn record(&mut self, read: &Read, grant: GrantId, program: &str, container: Option<&str>) {
         let first = || Opens {
             value: read.value,
             first_at: read.at,
             bursts: 1,
             burst_start: read.at,
             containers: BTreeSet::new(),
+            reopens: Reopens::default(),
         };
         let opens = self.0.entry((read.task, read.secret)).or_insert_with(first);
         if opens.value != read.value {
-            *opens = Opens { first_at: opens.first_at, ..first() };
+            let reopens = std::mem::take(&mut opens.reopens);
+            *opens = Opens { first_at: opens.first_at, reopens, ..first() };
+        }
+        if read.at.0.saturating_sub(opens.first_at.0) >= BURST_NANOS {
+            opens.reopens.record(grant, read.at, program, container);
         }
         if read.at.0.saturating_sub(opens.burst_start.0) >= BURST_NANOS {
             opens.bursts = opens.bursts.saturating_add(1);
@@ -57,6 +65,10 @@ impl RecentOpens {
 
     pub fn first_open(&self, task: TaskId, secret: SecretId) -> Option<Timestamp> {
         self.0.get(&(task, secret)).map(|opens| opens.first_at)
+    }
+
+    pub fn reopens(&self, task: TaskId, secret: SecretId) -> Option<&Reopens> {
+        self.0.get(&(task, secret)).map(|opens| &opens.reopens)
     }
 
     /// Whether the task keeps reopening the same version.
@@ -94,6 +106,8 @@ mod tests {
             let at = Timestamp(millis * 1_000_000);
             opens.record(
                 &Read { task: TaskId::MIN, secret: SecretId::MIN, value, shown: at, at },
+                GrantId(1),
+                "app",
                 None,
             );
             opens.is_repeated(TaskId::MIN, SecretId::MIN)
