@@ -105,3 +105,5 @@ pub const STEP_STATES: u32 = 5;
 pub const FALLBACKS: u32 = 5;
 /// Tokens have terms, nodes expire and report their shutdowns, and a connected node keeps its name.
 pub const FLEETS: u32 = 5;
+/// A failure after a refused open is not blamed on the value.
+pub const LATE_OPEN_FAILURES: u32 = 5;

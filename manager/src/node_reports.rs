@@ -10,17 +10,19 @@ mod holders;
 mod records;
 
 use std::collections::BTreeSet;
+use std::time::Duration;
 
 use keyhole_domain::NodeId;
 use keyhole_proto::v1;
 use keyhole_state::State;
+use keyhole_state::problems::LateOpens;
 
 pub(crate) use holders::{HolderReports, poll_per_secret, reported_holders};
 pub(crate) use records::process_out;
 
 use crate::manager::Manager;
 use crate::node_poller::NodeAnswers;
-use crate::peer_reports;
+use crate::{clock, peer_reports};
 
 /// The exits in a node's answer that happened since the secret's version became current.
 pub(crate) fn exits_on_current_versions(
@@ -52,6 +54,17 @@ pub(crate) fn exits_on_current_versions(
             ran_before: exit.ran_before && started_at < since.0,
             ..exit.clone()
         })
+    })
+}
+
+pub(crate) fn late_opens(
+    node: NodeId,
+    answer: &v1::ReadsAnswer,
+) -> impl Iterator<Item = LateOpens> {
+    answer.late_opens.iter().filter_map(move |opens| {
+        let v1::LateOpens { service, target, count, program, pid, age_seconds } = opens.clone();
+        let at = age_seconds.map(|age| clock::now().saturating_sub(Duration::from_secs(age)));
+        Some(LateOpens { node, service, target: target.parse().ok()?, count, program, pid, at })
     })
 }
 

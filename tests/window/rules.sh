@@ -60,7 +60,7 @@ events() {
     keyhole task open-window web
     is_open app
     eventually is_closed app
-    echo value 2 | keyhole secret rotate --wait key -
+    echo value 2 | keyhole secret rotate --wait key - 2>&1 | grep -E "at 2[-0-9T:]+Z, .* was refused key"
     is_open app
     says "keyhole service open-window web" keyhole secret status key
     eventually is_closed app
@@ -156,6 +156,17 @@ END
     # Opens count as repeated only if they are a second apart.
     for _ in {1..5}; do systemctl reload web && sleep 1; done
     set_window 1s
+
+    # A reload behind systemd's back ends this server, soon after a good rotation.
+    echo value | keyhole secret create other -
+    keyhole service create strict --secret source=other,target=key,window=8s --on-rotate signal:HUP
+    systemd-run -u strict -p LoadCredential=strict:/run/keyhole/credentials.sock -p Type=exec \
+        bash -c "trap 'read -r _ <$key || exit 1' HUP; read -r _ <$key; while :; do sleep 1; done"
+    task=$(systemctl show -P MainPID strict)
+    echo value 2 | keyhole secret rotate --wait=read --wait-timeout 90s other -
+    eventually says "Permission denied" read_in_task
+    kill -HUP "$task"
+    eventually says "after a refused open" keyhole status
 }
 
 faults() {

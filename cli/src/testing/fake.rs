@@ -225,6 +225,7 @@ fn task(letter: char, state: &str, reason: &str, ended: bool) -> TaskInfo {
 
 fn changed(name: &str, version: u64) -> SecretChanged {
     SecretChanged {
+        has_window: false,
         id: id('a'),
         name: name.to_owned(),
         version,

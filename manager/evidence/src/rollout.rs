@@ -291,5 +291,5 @@ impl<'a> Judge<'a> {
 }
 
 fn finding(replica: &ReplicaRef, kind: FindingKind, detail: Option<String>) -> Finding {
-    Finding { replica: replica.clone(), kind, detail }
+    Finding { replica: replica.clone(), kind, detail, follows_late_open: false }
 }

@@ -77,6 +77,7 @@ pub(super) fn add_report(
             worker_failures: worker_failures.collect(),
         });
     }
+    seen.late_opens.extend(report.late_open_at.map(|at| (node, local_time(at))));
     for (program, since) in &report.failing_since {
         let earliest = seen.failing_since.entry(sanitize(program)).or_insert(local_time(*since));
         *earliest = local_time(*since).min(*earliest);

@@ -15,6 +15,7 @@ mod facts;
 mod fallbacks;
 mod incidents;
 mod kind;
+mod late_opens;
 mod nodes;
 mod rotations;
 mod secrets;

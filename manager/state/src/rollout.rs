@@ -173,6 +173,8 @@ pub struct Finding {
     pub kind: FindingKind,
     /// The platform's message, for display only.
     pub detail: Option<String>,
+    /// Whether a closed window explains it, so that another value would not help.
+    pub follows_late_open: bool,
 }
 
 /// The kinds of [`Finding`], most severe first.
@@ -321,6 +323,7 @@ impl Finding {
 
         matches!(self.kind, Crashed | KeepsExiting | RestartFailed | Unhealthy)
             && self.replica.platform != Platform::Job
+            && !self.follows_late_open
     }
 }
 
@@ -355,19 +358,24 @@ impl ReplicaRef {
 impl RolloutProgress {
     /// Whether it has something that a manager of level 4 would drop.
     pub(crate) fn needs_level_5(&self) -> bool {
-        self.is_proven || self.has_succeeded || self.steps.iter().any(|step| step.state.is_some())
+        self.is_proven
+            || self.has_succeeded
+            || self.findings().any(|finding| finding.follows_late_open)
+            || self.steps.iter().any(|step| step.state.is_some())
+    }
+
+    fn findings(&self) -> impl Iterator<Item = &Finding> {
+        self.pause.iter().chain(self.failure.iter().map(|failure| &failure.finding))
     }
 
     /// Whether it has something that a manager of level 3 would drop.
     pub(crate) fn needs_level_4(&self) -> bool {
-        let mut findings =
-            self.pause.iter().chain(self.failure.iter().map(|failure| &failure.finding));
         self.has_run
             || self.is_dormant
             || self.awaited().any(|replica| replica.owner.is_some())
             || !self.down_before.is_empty()
             || self.steps.iter().any(|step| step.first_read_millis.is_some())
-            || findings.any(|finding| {
+            || self.findings().any(|finding| {
                 finding.kind == FindingKind::FirstRunFailed || finding.replica.owner.is_some()
             })
     }

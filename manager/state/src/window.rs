@@ -1,6 +1,6 @@
 //! The managers' part of `window=`. The nodes decide when a window is open.
 
-use keyhole_domain::{AssignedWindow, ServiceId, min_level};
+use keyhole_domain::{AssignedWindow, SecretId, ServiceId, min_level};
 
 use crate::apply::CommandEffects;
 use crate::{Grant, Outcome, Rejection, RowKey, Service, ServiceRequest, State};
@@ -20,6 +20,13 @@ impl Service {
 }
 
 impl State {
+    /// Whether a service with a window gets this secret, or a result of it.
+    pub fn reaches_window(&self, secret: SecretId) -> bool {
+        let mut users =
+            self.secret_and_results(secret).flat_map(|carrier| self.users_of(carrier.id));
+        users.any(Service::has_window)
+    }
+
     /// An older node cannot enforce a window, so its tasks would lose all their files.
     pub(crate) fn check_nodes_for_windows(
         &self,

@@ -168,10 +168,13 @@ impl HealthMonitor {
                 all_exits.extract_if(.., |exit| exit.run.service == *service).collect();
             let has_new_exit =
                 exits.iter().any(|exit| exit.report.is_none() && !exit.run.is_ordered);
+            let late_open_age =
+                sources.updater.published_view().windows().last_late_open_age(service);
             let report = v1::HealthReport {
                 service: service.clone(),
                 asked_at: 0,
                 failing_since: sources.exits.failing_since(service),
+                late_open_at: late_open_age.map(|age| now().saturating_sub(age).0),
                 observed_at,
                 exits: exits::report(&mut exits, &replicas, &mut platforms),
                 failed_orders: orders.execute(request, &replicas, &exits, &mut platforms, sources),

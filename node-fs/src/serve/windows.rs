@@ -140,10 +140,17 @@ impl WindowTable {
     pub(crate) fn late_opens(&self) -> Vec<v1::LateOpens> {
         let log = self.late_opens.lock();
         let reports = log.iter().take(MAX_REPORTED).map(|(last, count)| {
-            let LateOpen { service, target, program, pid, at: _ } = last.clone();
-            v1::LateOpens { service, target, count, program, pid }
+            let LateOpen { service, target, program, pid, at } = last.clone();
+            let age_seconds = Some(now().saturating_sub(at).as_secs());
+            v1::LateOpens { service, target, count, program, pid, age_seconds }
         });
         reports.collect()
+    }
+
+    pub(crate) fn last_late_open_age(&self, service: &str) -> Option<Duration> {
+        let log = self.late_opens.lock();
+        let opens = log.iter().filter(|(last, _)| last.service == service);
+        opens.map(|(last, _)| now().saturating_sub(last.at)).min()
     }
 
     pub(crate) async fn save_periodically(self: Arc<Self>) {

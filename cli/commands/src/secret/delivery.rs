@@ -1,11 +1,12 @@
 //! `--wait` after a change.
 
+use std::collections::BTreeMap;
 use std::str::FromStr;
 use std::time::Duration;
 
 use clap::Args;
 use keyhole_client::manager::ManagerClient;
-use keyhole_client::secrets::rollouts;
+use keyhole_client::secrets::{rollouts, status};
 use keyhole_proto::v1;
 use keyhole_terminal::console::Console;
 use keyhole_terminal::failure::Failure;
@@ -115,7 +116,9 @@ impl WaitOptions {
             warn_of_skipped_restarts(manager, console, changed).await;
         }
         let is_resumed = false;
-        self.run_for_secrets(manager, console, changed, is_resumed).await
+        let outcome = self.run_for_secrets(manager, console, changed, is_resumed).await;
+        warn_of_late_opens(manager, console, changed).await;
+        outcome
     }
 
     /// Like [`Self::run`], for a change that an earlier command made. It may also be a revocation.
@@ -282,6 +285,22 @@ async fn watch_delivery(
     }
     let nodes = last.waiting.join(", ");
     Err(Status::unavailable(format!("the manager stopped reporting before {nodes} had the change")))
+}
+
+/// An intruder can cause refused opens, so they never change the outcome.
+async fn warn_of_late_opens(
+    manager: &mut ManagerClient,
+    console: &mut Console,
+    changed: &[v1::SecretChanged],
+) {
+    let mut by_service = BTreeMap::new();
+    let gather = async {
+        for secret in changed.iter().filter(|secret| secret.has_window) {
+            by_service.extend(status(manager, &secret.id).await.unwrap_or_default().late_opens);
+        }
+    };
+    let _timed_out = timeout(REPORT_TIMEOUT, gather).await;
+    by_service.values().for_each(|text| console.warn(text));
 }
 
 /// Warns of tasks that Keyhole cannot restart. The change is saved, so an error is only a warning.

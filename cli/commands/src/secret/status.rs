@@ -126,6 +126,7 @@ impl SecretStatusArgs {
 
 fn print_summary(delivery: &v1::SecretDelivery, console: &mut Console) {
     console.note(&readers::summary(delivery));
+    delivery.late_opens.values().for_each(|text| console.warn(text));
     for text in readers::idle_holders(delivery) {
         console.note(&format!("{}: {text}", delivery.name));
     }

@@ -3,11 +3,12 @@
 //! Invariant: a run counts only against a change whose files it has received. Its [`Receipt`] says
 //! which those are.
 
-use keyhole_domain::{OnRotate, TaskId, Timestamp, ValueKey};
+use keyhole_domain::{OnRotate, TaskId, Timestamp, ValueKey, min_level};
 use keyhole_state::{ChangedSecret, Finding, FindingKind, Platform, RolloutChange, Step};
 
 use super::{
-    Exit, ExitStatus, GRACE_PERIOD, Health, Judge, Receipt, Replica, WATCH_PERIOD, finding,
+    Exit, ExitStatus, GRACE_PERIOD, Health, Judge, RECOVERY_PERIOD, Receipt, Replica, WATCH_PERIOD,
+    finding,
 };
 
 /// This many exits count as a crash loop.
@@ -29,12 +30,32 @@ pub(super) struct Fault<'a> {
 impl<'a> Judge<'a> {
     /// The faults that are neither resolved nor dismissed, oldest first.
     pub(super) fn faults(self) -> Vec<Fault<'a>> {
-        let exits = self.observed.exits.iter().filter_map(|exit| self.exit_fault(exit));
-        let checks = self.observed.replicas.iter().filter_map(|replica| self.health_fault(replica));
+        let exits = self.observed.exits.iter();
+        let exits =
+            exits.filter_map(|exit| Some(self.with_cause(self.exit_fault(exit)?, exit.receipt)));
+        let checks = self.observed.replicas.iter().filter_map(|replica| {
+            Some(self.with_cause(self.health_fault(replica)?, replica.receipt))
+        });
         let mut faults: Vec<_> = exits.chain(checks).collect();
         faults.retain(|fault| fault.at > self.rollout.progress.judged_until);
         faults.sort_by_key(|fault| fault.at);
         faults
+    }
+
+    /// Marks a fault that a refused open explains. An intruder can cause refusals at any time, so it
+    /// stays a fault, and one within the window is still the value's.
+    fn with_cause(self, mut fault: Fault<'a>, receipt: Receipt) -> Fault<'a> {
+        let opened_at = if fault.is_in_place { receipt.at } else { fault.started_at };
+        let mut windows = self.service.live_grants().map(|grant| grant.window);
+        if self.state.level() >= min_level::LATE_OPEN_FAILURES
+            && let Some(&refused_at) = self.observed.late_opens.get(&fault.finding.replica.node)
+            && fault.at.since(refused_at) < RECOVERY_PERIOD
+        {
+            let elapsed = fault.at.min(refused_at).since(opened_at);
+            fault.finding.follows_late_open =
+                windows.any(|window| window.is_on() && window.duration() <= elapsed);
+        }
+        fault
     }
 
     /// Whether a fault shows that the latest change does not work. Any other is only reported.

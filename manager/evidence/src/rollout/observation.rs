@@ -25,6 +25,8 @@ pub struct Observation {
     pub failed_restarts: Vec<FailedRestart>,
     /// Since when each program has been failing after its reads, on any node.
     pub failing_since: BTreeMap<String, Timestamp>,
+    /// When each node has last refused the service a file outside its window.
+    pub late_opens: BTreeMap<NodeId, Timestamp>,
     /// Connected nodes that have not responded, or have not applied the change yet.
     pub unresponsive: BTreeSet<NodeId>,
     /// Nodes that have run the service, and are offline.

@@ -334,3 +334,26 @@ proptest! {
         prop_assert!(world.state.is_granted_version(&world.state.services()[&neighbour], current));
     }
 }
+
+#[test]
+fn refused_opens_excuse_a_value_only_after_the_window() {
+    let rotate = |value| {
+        let mut world = units();
+        world.update(|spec| {
+            spec.grants[0].window = "5s".parse().unwrap();
+            spec.update.monitor_millis = Some(20_000);
+        });
+        world.has_late_opens = true;
+        world.rotate(value);
+        world.wait(200);
+        world
+    };
+    assert_eq!(rotate(Value::Good).serving(), [version(2); 3]);
+    assert_eq!(rotate(BAD).serving(), [version(1); 3]);
+
+    let cut_off = rotate(Value::ExitsAfter(10));
+    assert_eq!(cut_off.serving(), [version(1); 2], "it pauses, and does not fall back");
+    let problem = cut_off.problem(ProblemKind::TasksFailing).unwrap();
+    assert!(problem.text.starts_with("after a refused open"), "{problem:?}");
+    assert_eq!(problem.command, "keyhole service inspect --pretty web");
+}

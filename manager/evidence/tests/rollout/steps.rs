@@ -10,7 +10,7 @@ use crate::world::{Value, World, service};
 const FIRST: usize = 2;
 
 fn finding(world: &World, kind: FindingKind) -> Finding {
-    Finding { replica: world.apps[FIRST].id.clone(), kind, detail: None }
+    Finding { replica: world.apps[FIRST].id.clone(), kind, detail: None, follows_late_open: false }
 }
 
 /// The machine of the first step has died an hour ago.

@@ -53,6 +53,8 @@ pub(crate) struct World {
     pub(crate) first_read_after: u64,
     /// Since when workers have been failing.
     pub(crate) failing_since: Option<Timestamp>,
+    /// Whether some process is refused a file all the time.
+    pub(crate) has_late_opens: bool,
     /// After this many failures, no further worker is started.
     pub(crate) max_failures: u64,
     /// The change that counts as a `rotate --now`, which only a rotator could make.
@@ -99,6 +101,7 @@ impl World {
             reads_after: 0,
             first_read_after: 0,
             failing_since: None,
+            has_late_opens: false,
             max_failures: u64::MAX,
             urgent_change: None,
             values: [vec![Value::Good], vec![Value::Good]],

@@ -6,9 +6,9 @@ use keyhole_domain::{NodeId, SecretId, Timestamp, ValueKey, Version, min_level};
 use keyhole_evidence::{HolderCheck, revoked_secrets};
 use keyhole_proto::v1;
 use keyhole_state::problems::{
-    ClusterFacts, EXPIRY_WARNING_NANOS, Expiry, LateOpens, ManagerFacts, NodePollResult,
-    OldVersionUse, Outage, Problem, ProblemFacts, ProblemKind, RefusedStart, RotatorFacts,
-    SectionFacts, TaskWithoutFiles, UnknownVersionUse, problems,
+    ClusterFacts, EXPIRY_WARNING_NANOS, Expiry, ManagerFacts, NodePollResult, OldVersionUse,
+    Outage, Problem, ProblemFacts, ProblemKind, RefusedStart, RotatorFacts, SectionFacts,
+    TaskWithoutFiles, UnknownVersionUse, problems,
 };
 use keyhole_state::{Scope, ScopedState, Secret, State};
 use keyhole_wire::quorum::is_writable;
@@ -282,10 +282,7 @@ fn add_answers(state: &State, answers: &NodeAnswers, facts: &mut ProblemFacts) {
             service: task.service.clone(),
             refusal: task.refusal.clone(),
         }));
-        facts.late_opens.extend(answer.late_opens.iter().filter_map(|opens| {
-            let v1::LateOpens { service, target, count, program, pid } = opens.clone();
-            Some(LateOpens { node, service, target: target.parse().ok()?, count, program, pid })
-        }));
+        facts.late_opens.extend(node_reports::late_opens(node, answer));
         let unknown = answer.unknown_services.iter().filter_map(|name| name.parse().ok());
         facts.unknown_services.extend(unknown.map(|service| RefusedStart { node, service }));
         for (secret, holder) in node_reports::reported_holders(state, node, answer) {

@@ -109,6 +109,7 @@ pub(super) fn secrets_changed(
                         .and_then(|secret| secret.expiry(*version))
                         .map_or(0, |at| at.0),
                     causes_restarts: causes_restarts(state, *id),
+                    has_window: state.reaches_window(*id),
                     ..Default::default()
                 }
             })

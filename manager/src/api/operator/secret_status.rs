@@ -122,6 +122,7 @@ fn describe(
 
     for (carrier, polled_nodes, answers) in &holder_reports.answers {
         let Some(carrier) = scoped.state.secrets().get(carrier) else { continue };
+        status.late_opens.extend(describe_late_opens(scoped, carrier.id, answers));
         // A later change of another input is not this secret's fault.
         if scoped.state.cause_of(carrier.id) == secret.id || carrier.id == secret.id {
             add_exits(&mut status, scoped, carrier, polled_nodes, answers);
@@ -133,6 +134,25 @@ fn describe(
     status.silent.sort();
     status.silent.dedup();
     status
+}
+
+/// Each with its service's name. A reload reads all files, so those of other secrets count too.
+fn describe_late_opens(
+    scoped: ScopedState<'_>,
+    secret: SecretId,
+    answers: &NodeAnswers,
+) -> impl Iterator<Item = (String, String)> {
+    let mut all = Vec::from_iter(
+        answers.iter().flat_map(|(node, answer)| node_reports::late_opens(node, answer)),
+    );
+    all.sort_by_key(|opens| opens.at);
+    all.into_iter().filter_map(move |opens| {
+        let service = scoped.find_service(&opens.service, LookupIntent::Show).ok()?;
+        service.live_grants().find(|grant| grant.secret == secret)?;
+        let text =
+            format!("{}: {}; see 'keyhole status'", service.name, opens.describe(scoped.state));
+        Some((opens.service, text))
+    })
 }
 
 fn idle_holder(

@@ -12,7 +12,7 @@ const MAX_LISTED: usize = 5;
 
 impl State {
     /// Says how a replica has failed, for a reader who comes later.
-    pub fn describe_cause(&self, Finding { replica, kind, detail }: &Finding) -> String {
+    pub fn describe_cause(&self, Finding { replica, kind, detail, .. }: &Finding) -> String {
         let predicate = match kind {
             FindingKind::Crashed => "exited",
             FindingKind::KeepsExiting => "kept exiting",

@@ -5,9 +5,7 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use keyhole_domain::{ServiceId, Timestamp, rollback_command};
 
-use super::{
-    Collector, LateOpens, MINUTE_NANOS, Problem, ProblemKind, RefusedStart, Symptom, short_duration,
-};
+use super::{Collector, MINUTE_NANOS, Problem, ProblemKind, RefusedStart, Symptom, short_duration};
 use crate::{LookupIntent, Mismatch, Task, TaskAdmission};
 
 /// The kubelet retries a waiting pod every two minutes, which keeps its problem listed.
@@ -126,26 +124,6 @@ impl Collector<'_> {
                     ..Problem::new(ProblemKind::Refused, name, text, "keyhole service ls")
                 });
             }
-        }
-    }
-
-    fn check_late_opens(&mut self) {
-        for LateOpens { node, service, target, count, program, pid } in &self.facts.late_opens {
-            let Ok(service) = self.visible.find_service(service, LookupIntent::Show) else {
-                continue;
-            };
-            let hostname = self.hostname(*node);
-            let attempts =
-                if *count > 1 { format!(", the last of {count} attempts") } else { String::new() };
-            let text = format!(
-                "in the last hour, {program:?} (pid {pid}) on {hostname} was refused {target} \
-                 outside its window{attempts}; either it is an intruder, so read the node's audit \
-                 log, or it needs a longer window=, and then 'keyhole secret retry' if a rollout \
-                 has paused; to see the window"
-            );
-            let command = format!("keyhole service inspect --pretty {}", service.name);
-            let problem = Problem::new(ProblemKind::LateOpen, service.name.as_str(), text, command);
-            self.add(Problem { hostname, ..problem.shareable() });
         }
     }
 

@@ -40,7 +40,7 @@ record!(Step as v1::RestartRecord, "rollout." {
     replica, state, since, change, refusal, first_read_millis
 });
 record!(Finding as v1::FindingRecord, "rollout." {
-    replica, kind, detail
+    replica, kind, detail, follows_late_open
 });
 record!(ServiceFailure as v1::ServiceFailure, "rollout." {
     change, finding, lost, since

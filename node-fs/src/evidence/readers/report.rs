@@ -103,12 +103,10 @@ impl ReaderTracker {
         }
 
         match secret {
-            None => {
-                answer.without_files = without_files(&view, &tasks);
-                answer.late_opens = windows.late_opens();
-            }
+            None => answer.without_files = without_files(&view, &tasks),
             Some(secret) => answer.service_reads = self.service_reads(secret, &view),
         }
+        answer.late_opens = windows.late_opens();
         answer.lost = self.lost_records(&tasks);
         // Last, so that a crash watch that has finished meanwhile has its result included.
         answer.ends = self.exits.sudden_exits(secret);

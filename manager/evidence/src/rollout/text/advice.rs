@@ -40,9 +40,6 @@ impl Report<'_> {
                 self.judge.service.name
             ));
         }
-        if self.judge.service.has_window() {
-            lines.push("to see whether its window= was too short: keyhole status".to_owned());
-        }
         let can_abandon =
             self.assessment.progress.needs_attention() || matches!(phase, Phase::Late(_));
         if finding.kind == FindingKind::Missing && can_abandon {
@@ -152,6 +149,12 @@ impl Report<'_> {
             return (
                 purpose,
                 format!("keyhole service update --on-rotate {action} {}", judge.service.name),
+            );
+        }
+        if finding.follows_late_open {
+            return (
+                "its window= had closed, so a rollback would not help; to see the window",
+                format!("keyhole service inspect --pretty {}", judge.service.name),
             );
         }
         if change.is_fallback

@@ -63,7 +63,12 @@ impl Report<'_> {
             let (purpose, command) = self.remedy(change, finding);
             (purpose.to_owned(), command)
         };
-        let effect = format!("after {changed} changed, {}", self.describe_failure(finding));
+        let event = if finding.follows_late_open {
+            "a refused open".to_owned()
+        } else {
+            format!("{changed} changed")
+        };
+        let effect = format!("after {event}, {}", self.describe_failure(finding));
         let service = self.judge.service;
         let mut explains = self.symptoms(change);
         explains.push(Symptom::Unsettled(service.id));

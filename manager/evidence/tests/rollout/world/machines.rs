@@ -262,6 +262,9 @@ impl World {
     pub(crate) fn observe(&self) -> Observation {
         let mut observed = Observation { now: self.now, ..Default::default() };
         observed.failed_restarts.clone_from(&self.failed_restarts);
+        if self.has_late_opens {
+            observed.late_opens.extend(self.apps.iter().map(|app| (app.id.node, self.now)));
+        }
         observed.failing_since.extend(self.failing_since.map(|since| ("worker".to_owned(), since)));
         for app in &self.apps {
             if app.is_offline {

@@ -48,7 +48,12 @@ pub(super) fn commands(index: u64) -> Vec<Command> {
                 ..Default::default()
             },
             decision,
-            evidence: Finding { replica: replica(), kind: FindingKind::Crashed, detail: None },
+            evidence: Finding {
+                replica: replica(),
+                kind: FindingKind::Crashed,
+                detail: None,
+                follows_late_open: true,
+            },
         }))
     };
     vec![

@@ -31,6 +31,7 @@ pub(super) fn commands(index: u64) -> Vec<Command> {
     };
     let replica = replica();
     let finding = Finding {
+        follows_late_open: false,
         replica: replica.clone(),
         kind: FindingKind::Crashed,
         detail: Some("why".into()),
