@@ -108,3 +108,21 @@ fn a_templates_result_is_checked_like_a_value() {
     render(bundle);
     assert_eq!(apply("site.crt", &new[0]).matches("no longer match").count(), 1);
 }
+
+#[test]
+#[ignore = "needs root"]
+fn a_pin_that_splits_a_key_pair_warns() {
+    let cluster = cluster_with_grant();
+    for year in [2400, 2401] {
+        let pair = super::bad_values::pair(&cluster, year).join(" ");
+        warnings(&cluster, &format!("secret apply {pair}"));
+    }
+    let pin = |crt: &str, key: &str| {
+        let grants =
+            format!("--secret-add source=crt,version={crt} --secret-add source=key,version={key}");
+        warnings(&cluster, &format!("service update web {grants}"))
+    };
+    assert!(pin("2", "current").contains("only one of them is pinned"));
+    assert!(pin("2", "1").contains("do not match"));
+    assert_eq!(pin("1", "1") + &pin("current", "current"), "");
+}

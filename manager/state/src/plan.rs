@@ -10,6 +10,7 @@ pub mod file_loss;
 pub mod key_pairs;
 pub mod labels;
 pub mod new_windows;
+pub mod pinned_pairs;
 pub mod results;
 pub mod rollback;
 pub mod rotator_run;

@@ -1,12 +1,16 @@
-//! Asks or warns before a command takes files from running tasks.
+//! Asks or warns before a command takes files from running tasks, or splits a key pair.
 
+use keyhole_domain::ValueKey;
 use keyhole_state::Command;
 use keyhole_state::plan::file_loss::FileLoss;
+use keyhole_state::plan::pinned_pairs::changed_pins;
 use keyhole_wire::status::question;
 use tonic::Status;
 
 use crate::authz::AuthorizedOperator;
+use crate::certificates::inspect;
 use crate::manager::Manager;
+use crate::values::{run_blocking, stored_value};
 
 /// Returns the warning. With the request's field `ask`, it fails with the question instead.
 pub(super) fn file_loss<'a>(
@@ -20,4 +24,22 @@ pub(super) fn file_loss<'a>(
         Some(loss) if ask => Err(question(loss.to_string())),
         Some(loss) => Ok(vec![loss.to_string()]),
     }
+}
+
+/// Like [`file_loss`].
+pub(super) fn split_pairs(
+    manager: &Manager,
+    by: &AuthorizedOperator,
+    command: &Command,
+    ask: bool,
+) -> Result<Vec<String>, Status> {
+    let keys = |key: ValueKey| {
+        let value = stored_value(manager, by, key.secret, key.version)?;
+        Ok::<_, Status>(value.map(|value| inspect(value.as_slice()).keys).unwrap_or_default())
+    };
+    let mut warnings = Vec::new();
+    for service in manager.read_scoped(by, |scoped| changed_pins(scoped, command)) {
+        warnings.extend(run_blocking(|| service.check(keys))?);
+    }
+    if ask && !warnings.is_empty() { Err(question(warnings.join("; "))) } else { Ok(warnings) }
 }

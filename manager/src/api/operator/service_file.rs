@@ -52,6 +52,7 @@ pub(super) async fn apply(
     };
     let mut warnings = windows::check(manager, by, &command, is_forced).await?;
     let losses = preview::file_loss(manager, by, [&command], request.ask && !is_done)?;
+    warnings.extend(preview::split_pairs(manager, by, &command, request.ask && !is_done)?);
     let condition = if request.dry_run { "without --dry-run, " } else { "" };
     warnings.extend(losses.iter().map(|loss| format!("{condition}{loss}")));
     if is_done {

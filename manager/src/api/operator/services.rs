@@ -44,8 +44,10 @@ pub(super) async fn create(
             inputs.iter().map(|input| grant_args(input).resolve(scoped)).collect()
         });
         let spec = ServiceRequest { grants: grants.map_err(to_status)?, ..spec };
-        let applied = manager.propose(by, Command::CreateService { id, name, spec }).await?;
-        service_changed(manager, by, &applied, id)
+        let command = Command::CreateService { id, name, spec };
+        let warnings = preview::split_pairs(manager, by, &command, false)?;
+        let applied = manager.propose(by, command).await?;
+        Ok(add_warnings((service_changed(manager, by, &applied, id)?, warnings)))
     };
     with_fields(manager, by, &request.grants, create).await.map(add_warnings)
 }
@@ -64,7 +66,10 @@ pub(super) async fn update(
                 Ok((service.id, args.command(scoped, service)?))
             });
             let (id, command) = planned.map_err(to_status)?;
-            let warnings = preview::file_loss(manager, by, [&command], request.ask)?;
+            let mut warnings = preview::file_loss(manager, by, [&command], request.ask)?;
+            if !secret_add.is_empty() {
+                warnings.extend(preview::split_pairs(manager, by, &command, request.ask)?);
+            }
             Reply::Ok(((id, warnings), command))
         };
         let mut warnings = Vec::new();
