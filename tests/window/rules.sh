@@ -148,6 +148,9 @@ END
     is_open shop-app-1
     eventually says "unless it is still starting" sh -c 'sed s/=1s/=1h/ services.toml | keyhole service apply --dry-run -f -'
     sed s/=1s/=1s,force-window=true/ services.toml | keyhole service apply --dry-run -f -
+    keyhole service update --wait --secret-add source=key,window=1h shop_app
+    says "cuts it off" keyhole service apply --dry-run -f services.toml
+    keyhole service rollback --wait shop_app
     sed -i 's/1s/1s, force-window: true/' compose.yaml
     keyhole docker compose up -d
     eventually is_closed shop-app-1

@@ -36,7 +36,7 @@ pub(super) fn merge(
         {
             warnings.push(format!(
                 "the new grant of {} lacks {lost}, which the removed one had. To undo this, run \
-                 'keyhole service rollback {name}'. Without --secret-rm, a file keeps its other options",
+                 'keyhole service rollback {name}'; then repeat the update with those options",
                 edit.source
             ));
         } else if let Some(first) = same_secret.next()

@@ -13,7 +13,7 @@ const ONGOING_PERIOD: Duration = Duration::from_secs(60);
 /// Many programs open a file several times in the first seconds.
 const USUAL_START: Duration = Duration::from_secs(5);
 
-/// A window for a file that running tasks have without one.
+/// A window for a file that running tasks have without one, or with a longer one.
 #[derive(Debug)]
 pub struct NewWindow {
     pub service: ServiceName,
@@ -52,11 +52,13 @@ fn in_spec(state: &State, id: ServiceId, spec: &ServiceRequest) -> Vec<NewWindow
     let windows = spec.grants.iter().filter(|wanted| wanted.window.is_on()).filter_map(|wanted| {
         let service = state.services().get(&id)?;
         let grant = service.live_grants().find(|grant| grant.target == wanted.target)?;
-        (!grant.window.is_on()).then(|| NewWindow {
-            service: service.name.clone(),
-            grant: grant.clone(),
-            nodes: state.tasks_of_service(id).running().map(|task| task.node).collect(),
-            length: wanted.window,
+        (!grant.window.is_on() || wanted.window.seconds() < grant.window.seconds()).then(|| {
+            NewWindow {
+                service: service.name.clone(),
+                grant: grant.clone(),
+                nodes: state.tasks_of_service(id).running().map(|task| task.node).collect(),
+                length: wanted.window,
+            }
         })
     });
     windows.filter(|window| !window.nodes.is_empty()).collect()
@@ -72,6 +74,12 @@ impl NewWindow {
             "service {service}: {program:?} on {hostname} keeps opening {target}, last {}s ago",
             age.as_secs()
         );
+        // An operator may have opened the old window for these reads, so this is no proof.
+        if delay > length.duration() && self.grant.window.is_on() {
+            return Ok(Some(format!(
+                "{seen}, so window={length} cuts it off; to undo this: keyhole service rollback {service}"
+            )));
+        }
         if delay > length.duration() {
             return Err(PlanError::FailedPrecondition(format!(
                 "{seen}, so window={length} would cut it off. Nothing was changed. Let it read \

@@ -37,7 +37,7 @@ pub(super) fn contradictory(name: &ServiceName, spec: &ServiceRequest) -> Option
         .find_map(|first| Some((first, constraints.iter().find(|other| first.excludes(other))?)))?;
     Some(format!(
         "no node meets both {first} and {second}, so service {name} cannot run; to allow either, \
-         write '{}'",
+         write '{}' instead of both ('keyhole service update --constraint-rm' removes one)",
         first.or(second)
     ))
 }

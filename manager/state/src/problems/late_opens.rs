@@ -28,7 +28,10 @@ impl LateOpens {
 
 impl Collector<'_> {
     pub(super) fn check_late_opens(&mut self) {
-        for opens in &self.facts.late_opens {
+        // `status` shows only the first few, and the newest may be an outage.
+        let mut all = Vec::from_iter(&self.facts.late_opens);
+        all.sort_by_key(|opens| std::cmp::Reverse(opens.at));
+        for opens in all {
             let Ok(service) = self.visible.find_service(&opens.service, LookupIntent::Show) else {
                 continue;
             };
