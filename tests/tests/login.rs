@@ -1,5 +1,7 @@
 //! Logins through npm's oidc-provider, with a real browser. `store_products.rs` has Vault's provider.
 
+mod runners;
+
 use std::fs;
 use std::path::PathBuf;
 use std::process::Command;

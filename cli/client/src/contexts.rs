@@ -1,10 +1,14 @@
 //! Keeps the contexts in `~/.keyhole/contexts`. Each context has its own directory there. One more
-//! file has the name of the current context.
+//! file has the name of the current context. Once a pipeline's job has tried to log in, it has a
+//! directory of the same form, which takes precedence.
 //!
 //! Invariant: a context's name is a plain file name, and the context `default` has no directory. New
 //! addresses of managers are written to a separate file, so they do not change the file with the
 //! private key.
 
+mod logins;
+
+use std::collections::BTreeSet;
 use std::fs::{self, DirBuilder};
 use std::io;
 use std::os::unix::fs::DirBuilderExt;
@@ -19,6 +23,7 @@ use tonic::transport::Channel;
 
 use crate::bundle::{CredentialBundle, NewCredentialsFile};
 use crate::connection::{self, UnusableManager};
+use crate::job;
 use crate::options::global::GlobalOptions;
 use crate::options::host::{ManagerAddress, has_manager};
 
@@ -35,6 +40,9 @@ const CURRENT_FILE: &str = ".current";
 /// The stored contexts, and the one that this command selects.
 pub struct ContextStore {
     dir: PathBuf,
+    /// Whether the user has chosen `dir`, so that it also gets the logins of jobs.
+    is_shared: bool,
+    job_dir: Option<PathBuf>,
     /// The context from `--context` or `--host`. `None` selects the current context.
     requested: Option<String>,
     node_socket: PathBuf,
@@ -48,14 +56,21 @@ impl ContextStore {
             None => global.context.clone(),
         };
         let node_socket = global.node_socket.clone();
-        if let Some(dir) = &global.context_dir {
-            return Ok(Self { dir: dir.clone(), requested, node_socket });
-        }
         // Without HOME, as under a systemd timer, this asks the user database.
-        let home = std::env::home_dir().filter(|home| home.is_absolute()).ok_or_else(|| {
+        let home = || std::env::home_dir().filter(|home| home.is_absolute());
+        let dir = global.context_dir.clone().or_else(|| Some(home()?.join(".keyhole/contexts")));
+        let dir = dir.ok_or_else(|| {
             Failure::new("cannot find the context directory: set HOME or KEYHOLE_CONTEXT_DIR")
         })?;
-        Ok(Self { dir: home.join(".keyhole/contexts"), requested, node_socket })
+        let is_shared = global.context_dir.is_some();
+        Ok(Self { job_dir: job::dir(&dir, is_shared), dir, is_shared, requested, node_socket })
+    }
+
+    /// Options that go on selecting the same context after `context use`.
+    pub fn pin(global: &GlobalOptions) -> Result<GlobalOptions, Failure> {
+        let name =
+            Self::selected_context(global)?.map_or(DEFAULT.to_owned(), |context| context.name);
+        Ok(GlobalOptions { context: Some(name), ..global.clone() })
     }
 
     /// The context that this command uses. `None` if the command uses the socket on this machine,
@@ -64,18 +79,20 @@ impl ContextStore {
         if global.host.is_some() {
             return Ok(Self::login_at_host(global));
         }
-        // On a manager's machine, timers have always used its socket, whatever the current context is.
-        let has_home = std::env::var_os("HOME").is_some_and(|home| !home.is_empty());
-        let is_named = global.context.is_some() || global.context_dir.is_some();
-        if !has_home && !is_named && has_manager() {
-            return Ok(None);
-        }
         let contexts = match Self::open(global) {
             Ok(contexts) => contexts,
             // Without a home directory, `context use` cannot have set a context.
-            Err(_) if global.context.is_none() => return Ok(None),
+            Err(_) if global.context.as_ref().is_none_or(|name| name == DEFAULT) => {
+                return Ok(None);
+            }
             Err(failure) => return Err(failure),
         };
+        // On a manager's machine, timers have always used its socket, whatever the current context is.
+        let has_home = std::env::var_os("HOME").is_some_and(|home| !home.is_empty());
+        let is_named = global.context.is_some() || contexts.is_shared || contexts.job()?.is_some();
+        if !has_home && !is_named && has_manager() {
+            return Ok(None);
+        }
         let name = match contexts.selected_name() {
             // A service's user may not be able to read its home directory.
             Err(_) if !has_home && !is_named => return Ok(None),
@@ -111,52 +128,73 @@ impl ContextStore {
 
     /// The name of the current context, which `context use` has set.
     pub fn current(&self) -> Result<String, Failure> {
-        match fs::read_to_string(self.dir.join(CURRENT_FILE)) {
+        let job = self.job()?;
+        match fs::read_to_string(job.unwrap_or(&self.dir).join(CURRENT_FILE)) {
             Ok(name) => Ok(name.trim().to_owned()),
-            Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(DEFAULT.to_owned()),
+            Err(error) if error.kind() == io::ErrorKind::NotFound && job.is_none() => {
+                Ok(DEFAULT.to_owned())
+            }
             Err(error) => Err(self.io_failure("read", CURRENT_FILE, &error)),
         }
     }
 
     /// Makes a context the current one.
     pub fn set_current(&self, name: &str) -> Result<(), Failure> {
-        let file = self.dir.join(CURRENT_FILE);
-        if name == DEFAULT {
-            return match fs::remove_file(file) {
-                Err(error) if error.kind() != io::ErrorKind::NotFound => {
-                    Err(self.io_failure("remove", CURRENT_FILE, &error))
-                }
-                _ => Ok(()),
-            };
+        if name != DEFAULT {
+            self.read(name)?;
         }
-        self.read(name)?;
-        let new = self.dir.join(".current.new");
-        let written = fs::write(&new, format!("{name}\n")).and_then(|()| fs::rename(&new, file));
-        written.map_err(|error| self.io_failure("write", CURRENT_FILE, &error))
+        if let Some(job) = self.job()? {
+            write_current(job, name)?;
+            if !self.is_shared {
+                return Ok(());
+            }
+        }
+        if name != DEFAULT {
+            return write_current(&self.dir, name);
+        }
+        match fs::remove_file(self.dir.join(CURRENT_FILE)) {
+            Err(error) if error.kind() != io::ErrorKind::NotFound => {
+                Err(self.io_failure("remove", CURRENT_FILE, &error))
+            }
+            _ => Ok(()),
+        }
     }
 
     /// The names of all contexts except `default`, sorted.
     pub fn names(&self) -> Result<Vec<String>, Failure> {
-        let entries = match fs::read_dir(&self.dir) {
-            Ok(entries) => entries,
-            Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(Vec::new()),
-            Err(error) => return Err(self.io_failure("list", "", &error)),
-        };
-        let mut names: Vec<String> = entries
-            .filter_map(|entry| entry.ok()?.file_name().into_string().ok())
-            .filter(|name| validate_name(name).is_ok())
-            .collect();
-        names.sort();
-        Ok(names)
+        let mut names = BTreeSet::new();
+        for dir in self.job()?.into_iter().chain([self.dir.as_path()]) {
+            let entries = match fs::read_dir(dir) {
+                Ok(entries) => entries,
+                Err(error) if error.kind() == io::ErrorKind::NotFound => continue,
+                Err(error) => return Err(self.io_failure("list", "", &error)),
+            };
+            names.extend(entries.filter_map(|entry| entry.ok()?.file_name().into_string().ok()));
+        }
+        Ok(names.into_iter().filter(|name| validate_name(name).is_ok()).collect())
+    }
+
+    fn context_dir(&self, name: &str) -> Result<PathBuf, Failure> {
+        validate_name(name)?;
+        let own = self.job()?.map(|job| job.join(name)).filter(|dir| dir.exists());
+        Ok(own.unwrap_or_else(|| self.dir.join(name)))
     }
 
     /// Reads a context, with the newest addresses of its managers. Returns an error if there is no
     /// context with this name.
     pub fn read(&self, name: &str) -> Result<Context, Failure> {
-        validate_name(name)?;
-        let dir = self.dir.join(name);
+        self.read_in(self.context_dir(name)?, name)
+    }
+
+    fn read_in(&self, dir: PathBuf, name: &str) -> Result<Context, Failure> {
         let path = dir.join(CREDENTIALS_FILE);
         if !path.exists() {
+            if dir.parent() == self.job_dir.as_deref() {
+                return Err(Failure::new(format!(
+                    "this job's login for context {name} has failed; repeat 'keyhole login', or \
+                     choose other credentials with --context"
+                )));
+            }
             let advice = match self.names().unwrap_or_default().join(", ") {
                 names if names.is_empty() => {
                     format!("create it with 'keyhole context create {name} --from FILE'")
@@ -193,12 +231,14 @@ impl ContextStore {
         })?;
         write_new_bundle(&dir.join(CREDENTIALS_FILE), bundle).inspect_err(|_| {
             let _ = fs::remove_dir(&dir);
-        })
+        })?;
+        self.forget_failed_login(name);
+        Ok(())
     }
 
     /// Replaces the credentials file of a context.
     pub fn replace(&self, context: &Context) -> Result<(), Failure> {
-        context.bundle.replace(&self.dir.join(&context.name).join(CREDENTIALS_FILE))
+        context.bundle.replace(&self.context_dir(&context.name)?.join(CREDENTIALS_FILE))
     }
 
     /// Gives a context new addresses, as [`Context::move_to`] does, and saves it.
@@ -221,12 +261,12 @@ impl ContextStore {
     /// Deletes a context with its credentials. Returns an error if there is no context with this
     /// name.
     pub fn remove(&self, name: &str) -> Result<(), Failure> {
-        validate_name(name)?;
+        let dir = self.context_dir(name)?;
         // Do not delete a directory that is not a context.
-        if !self.dir.join(name).join(CREDENTIALS_FILE).exists() {
+        if !dir.join(CREDENTIALS_FILE).exists() {
             return Err(Failure::new(format!("context {name} not found")).about(name));
         }
-        fs::remove_dir_all(self.dir.join(name)).map_err(|error| match error.kind() {
+        fs::remove_dir_all(dir).map_err(|error| match error.kind() {
             io::ErrorKind::NotFound => {
                 Failure::new(format!("context {name} not found")).about(name)
             }
@@ -237,6 +277,24 @@ impl ContextStore {
     fn io_failure(&self, action: &str, entry: &str, error: &io::Error) -> Failure {
         Failure::new(format!("cannot {action} {}: {error}", self.dir.join(entry).display()))
     }
+}
+
+fn write_current(dir: &Path, name: &str) -> Result<(), Failure> {
+    let _lock = create_and_lock(dir)?;
+    let (new, file) = (dir.join(".current.new"), dir.join(CURRENT_FILE));
+    let written = fs::write(&new, format!("{name}\n")).and_then(|()| fs::rename(&new, &file));
+    written.map_err(|error| Failure::new(format!("cannot write {}: {error}", file.display())))
+}
+
+/// Makes simultaneous commands write in turn.
+fn create_and_lock(dir: &Path) -> Result<fs::File, Failure> {
+    let created = DirBuilder::new().recursive(true).mode(0o700).create(dir);
+    let opened = created.and_then(|()| fs::File::open(dir));
+    let opened = opened
+        .map_err(|error| Failure::new(format!("cannot create {}: {error}", dir.display())))?;
+    // NFS cannot lock a directory, and a single command needs no lock.
+    let _unsupported = opened.lock();
+    Ok(opened)
 }
 
 fn write_new_bundle(path: &Path, bundle: &CredentialBundle) -> Result<(), Failure> {

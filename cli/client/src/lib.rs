@@ -6,6 +6,7 @@ pub mod bundle;
 pub mod connection;
 pub mod contexts;
 pub mod credentials;
+mod job;
 pub mod manager;
 pub mod options;
 pub mod rotator;

@@ -23,7 +23,7 @@ use keyhole_wire::oidc::nonce_for;
 use keyhole_wire::tls::certificate::key_and_csr;
 
 use self::interactive::FlowOptions;
-use self::target::LoginTarget;
+use self::target::{LoginContext, LoginTarget};
 
 const EXAMPLES: &str = "Examples:\n  \
     keyhole login ops --managers keyhole.example.com:7070 --ca ca.crt\n  \
@@ -57,7 +57,17 @@ impl LoginArgs {
         console: &mut Console,
     ) -> Result<(), Failure> {
         protect_process()?;
-        let target = LoginTarget::new(global, &self.operator, self.managers)?;
+        let context = LoginContext::begin(global, &self.operator)?;
+        self.log_in(global, &context, console).await.inspect_err(|_| context.fail())
+    }
+
+    async fn log_in(
+        self,
+        global: &GlobalOptions,
+        context: &LoginContext,
+        console: &mut Console,
+    ) -> Result<(), Failure> {
+        let target = LoginTarget::new(global, context.known(), self.managers)?;
         let settings = target
             .call(async |mut manager| {
                 manager.get_login_settings(object_request(&self.operator)).await
@@ -94,9 +104,10 @@ impl LoginArgs {
             .await
             .map_err(|failure| token.explain(failure))?;
 
-        let bundle = CredentialBundle::new(&issued, &key);
+        let mut bundle = CredentialBundle::new(&issued, &key);
         let not_after = bundle.identity().map_err(Failure::new)?.subject().not_after;
-        target.save(bundle, console)?;
+        target.keep_gateway(&mut bundle);
+        context.save(&bundle, console)?;
         if let Some(warning) = &issued.warning {
             console.warn(warning);
         }

@@ -18,41 +18,73 @@ use tonic::{Code, Response, Status};
 /// Many jobs may start together behind one address, and the managers' rate limit lasts a second.
 const RATE_LIMIT_RETRIES: usize = 10;
 
-pub(super) struct LoginTarget {
+pub(super) struct LoginContext {
     contexts: ContextStore,
     name: String,
-    /// The earlier login that this one replaces.
-    previous: Option<Context>,
+    /// The previous login, or else the current context.
+    known: Option<Context>,
     should_select: bool,
+}
+
+impl LoginContext {
+    pub(super) fn begin(global: &GlobalOptions, operator: &str) -> Result<Self, Failure> {
+        let contexts = ContextStore::open(global)?;
+        // Another login of this job may be about to select its context.
+        let current = contexts.current().and_then(|name| contexts.read(&name)).ok();
+        let name = match (&global.context, &current) {
+            (Some(name), _) => name.clone(),
+            (None, Some(current)) if current.bundle.operator == operator => current.name.clone(),
+            _ => operator.to_owned(),
+        };
+        let should_select = contexts.is_in_job()
+            || (!has_manager() && (global.context.is_none() || current.is_none()));
+        let known = contexts.previous_login(&name).or(current);
+        contexts.begin_login(&name)?;
+        contexts.check_login(&name, None)?;
+        Ok(Self { contexts, name, known, should_select })
+    }
+
+    pub(super) fn known(&self) -> Option<&CredentialBundle> {
+        self.known.as_ref().map(|context| &context.bundle)
+    }
+
+    pub(super) fn fail(&self) {
+        self.contexts.fail_login(&self.name);
+    }
+
+    pub(super) fn save(
+        &self,
+        bundle: &CredentialBundle,
+        console: &mut Console,
+    ) -> Result<(), Failure> {
+        let Self { contexts, name, .. } = self;
+        contexts.save_login(name, bundle)?;
+        if self.should_select {
+            contexts.set_current(name)?;
+        } else if contexts.current()? != *name {
+            console
+                .note(&format!("Use it with '--context {name}', or 'keyhole context use {name}'."));
+        }
+        Ok(())
+    }
+}
+
+pub(super) struct LoginTarget {
     managers: Vec<String>,
     are_managers_given: bool,
     roots: Vec<Vec<u8>>,
 }
 
 impl LoginTarget {
-    /// What the command line omits comes from the previous login, or else from the current context.
+    /// What the command line omits comes from `known`.
     pub(super) fn new(
         global: &GlobalOptions,
-        operator: &str,
+        known: Option<&CredentialBundle>,
         mut managers: Vec<String>,
     ) -> Result<Self, Failure> {
         if let Some(ManagerAddress::Tcp(address)) = &global.host {
             managers.push(address.clone());
         }
-        let contexts = ContextStore::open(global)?;
-        let current = contexts.read(&contexts.current()?).ok();
-        let name = match (&global.context, &current) {
-            (Some(name), _) => name.clone(),
-            (None, Some(current)) if current.bundle.operator == operator => current.name.clone(),
-            _ => operator.to_owned(),
-        };
-        let previous =
-            if contexts.names()?.contains(&name) { Some(contexts.read(&name)?) } else { None };
-        if previous.as_ref().is_some_and(|context| context.bundle.subject.is_none()) {
-            return Err(name_taken(&name, "has a key file"));
-        }
-
-        let known = previous.as_ref().or(current.as_ref()).map(|context| &context.bundle);
         let mut are_managers_given = true;
         if let Some(known) = known
             && managers.is_empty()
@@ -71,8 +103,7 @@ impl LoginTarget {
                  that file from 'keyhole cluster ca'",
             ));
         }
-        let should_select = !has_manager() && (global.context.is_none() || current.is_none());
-        Ok(Self { contexts, name, previous, should_select, managers, are_managers_given, roots })
+        Ok(Self { managers, are_managers_given, roots })
     }
 
     pub(super) fn trusted_cas(&self) -> impl Iterator<Item = Vec<u8>> {
@@ -111,40 +142,14 @@ impl LoginTarget {
         Err(Failure::new(format!("cannot log in: {}", reasons.join("; "))))
     }
 
-    pub(super) fn save(
-        self,
-        mut bundle: CredentialBundle,
-        console: &mut Console,
-    ) -> Result<(), Failure> {
-        let contexts = &self.contexts;
-        let name = &self.name;
+    pub(super) fn keep_gateway(self, bundle: &mut CredentialBundle) {
         // Other addresses than the managers' own lead through a gateway, and have to stay.
         if self.are_managers_given && self.managers.iter().any(|own| !bundle.managers.contains(own))
         {
             bundle.managers = self.managers;
             bundle.managers_given = true;
         }
-        match self.previous {
-            Some(previous) if previous.bundle.cluster != bundle.cluster => {
-                return Err(name_taken(name, "belongs to another cluster"));
-            }
-            Some(previous) => contexts.replace(&previous.with_bundle(bundle))?,
-            None => contexts.create(name, &bundle)?,
-        }
-        if self.should_select {
-            contexts.set_current(name)?;
-        } else if contexts.current()? != *name {
-            console
-                .note(&format!("Use it with '--context {name}', or 'keyhole context use {name}'."));
-        }
-        Ok(())
     }
-}
-
-fn name_taken(name: &str, reason: &str) -> Failure {
-    Failure::new(format!(
-        "context {name} {reason}; choose another name for this login with --context"
-    ))
 }
 
 fn explain(error: &ConnectError) -> String {

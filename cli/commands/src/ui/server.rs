@@ -15,6 +15,7 @@ use axum::http::{HeaderName, Method, StatusCode, header};
 use axum::response::{IntoResponse, Response};
 use futures::future::BoxFuture;
 use futures::stream::{self, StreamExt};
+use keyhole_client::contexts::ContextStore;
 use keyhole_client::manager::ManagerClient;
 use keyhole_client::options::global::GlobalOptions;
 use keyhole_terminal::failure::Failure;
@@ -81,7 +82,8 @@ impl UiServer {
         getrandom::fill(&mut bytes)
             .map_err(|error| Failure::new(format!("cannot generate a token: {error}")))?;
         let token = format!("{:032x}", u128::from_le_bytes(bytes));
-        let site = Site { global: global.clone(), port, token, cache: Cache::default() };
+        let site =
+            Site { global: ContextStore::pin(global)?, port, token, cache: Cache::default() };
         Ok(Self { listener, site: Arc::new(site) })
     }
 

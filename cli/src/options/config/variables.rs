@@ -13,7 +13,7 @@ use super::{is_option, variable};
 pub(crate) fn mistyped_variables(build_command: fn() -> Command) -> Vec<(String, String)> {
     let set: Vec<String> = std::env::vars_os()
         .filter_map(|(name, _)| name.into_string().ok())
-        .filter(|name| name.starts_with("KEYHOLE_"))
+        .filter(|name| name.starts_with("KEYHOLE_") && name != "KEYHOLE_ID_TOKEN")
         .collect();
     // Most people set only global options, and `build_command` is slow.
     let global = known_variables(&GlobalOptions::augment_args(Command::new("keyhole")));
