@@ -1,4 +1,4 @@
-// npm's oidc-provider over TLS: node provider.mjs ADDRESS PORT. It needs id.key and id.crt, and has new keys at each start.
+// npm's oidc-provider over TLS 1.2: node provider.mjs ADDRESS PORT. It needs id.key and id.crt, and has new keys at each start.
 // Each host name is an issuer. Any password works, and everybody but eve is in the group ops.
 //
 // /ci stands in for the token service of GitHub Actions, and answers as @actions/core expects. Unlike the original, it
@@ -50,13 +50,15 @@ function pipelineToken({origin, searchParams}) {
 }
 
 const providers = {};
-const tls = {key: fs.readFileSync('id.key'), cert: fs.readFileSync('id.crt')};
+const tls = {key: fs.readFileSync('id.key'), cert: fs.readFileSync('id.crt'), maxVersion: 'TLSv1.2'};
 const server = https.createServer(tls, (request, response) => {
   const url = new URL(request.url, `https://${request.headers.host}`);
   console.log('request', url.pathname);
   if (url.pathname == '/ci' && request.headers.authorization == 'Bearer job') {
     return response.end(JSON.stringify({value: pipelineToken(url)}));
   }
+  if (url.pathname.startsWith('/moved')) return response.writeHead(302, {location: url.pathname.slice(6)}).end();
+  if (url.pathname.startsWith('/refusing')) return response.writeHead(403).end();
   if (url.pathname.startsWith('/huge')) return response.end(' '.repeat(1 << 20));
   providers[url.origin] ??= new Provider(url.origin, settings).callback();
   providers[url.origin](request, response);

@@ -1,5 +1,6 @@
 //! Logins through npm's oidc-provider, with a real browser. `store_products.rs` has Vault's provider.
 
+mod proxies;
 mod runners;
 
 use std::fs;
@@ -23,7 +24,9 @@ impl Team {
     fn start(managers: usize) -> Self {
         let managers = Cluster::start_many(managers);
         let dir = managers[0].test_env().dir().to_owned();
-        let tls = rcgen::generate_simple_self_signed(["127.0.0.1".to_owned()]).unwrap();
+        let tls =
+            rcgen::generate_simple_self_signed(["127.0.0.1", proxies::HOST].map(String::from))
+                .unwrap();
         fs::write(dir.join("id.crt"), tls.cert.pem()).unwrap();
         fs::write(dir.join("id.key"), tls.signing_key.serialize_pem()).unwrap();
         fs::write(dir.join("ca.crt"), managers[0].ok(["cluster", "ca"])).unwrap();

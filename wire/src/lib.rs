@@ -8,7 +8,7 @@
 
 pub mod chain;
 pub mod format;
-pub mod http1;
+pub mod http;
 pub mod http2;
 pub mod metrics;
 pub mod oidc;

@@ -4,15 +4,13 @@
 //! error quotes a request or a response.
 
 use hyper::body::Bytes;
-use hyper::header::{ACCEPT, AUTHORIZATION, CONTENT_TYPE, HOST, USER_AGENT};
+use hyper::header::{ACCEPT, AUTHORIZATION, CONTENT_TYPE, USER_AGENT};
 use hyper::http::request::Builder;
 use hyper::{Method, Request, Response, Uri};
-use rustls::RootCertStore;
-use rustls::pki_types::CertificateDer;
 use serde::Deserialize;
 use serde::de::DeserializeOwned;
 
-use crate::http1::{self, BoxError, HttpConnection};
+use crate::http::{BoxError, HttpClient, Roots};
 use crate::tls::certificate::{CertificateError, csr_public_key, public_key_digest};
 
 /// With 200 groups, a token of Microsoft Entra has about 11 KiB.
@@ -32,7 +30,9 @@ pub struct ProviderMetadata {
 
 #[derive(Debug)]
 pub struct ProviderClient {
-    roots: RootCertStore,
+    http: HttpClient,
+    /// What to do about an untrusted certificate.
+    advice: &'static str,
 }
 
 impl ProviderClient {
@@ -41,19 +41,13 @@ impl ProviderClient {
         if ca.is_empty() {
             return Self::with_system_roots();
         }
-        let mut roots = RootCertStore::empty();
-        for certificate in ca {
-            roots.add(CertificateDer::from(certificate.as_ref()))?;
-        }
-        Ok(Self { roots })
+        let http = HttpClient::new(Roots::from_der(ca)?, MAX_RESPONSE_BYTES)?;
+        Ok(Self { http, advice: "check the operator's --issuer-ca" })
     }
 
     pub fn with_system_roots() -> Result<Self, BoxError> {
-        let path = http1::system_bundle().ok_or(
-            "there is no CA bundle; install ca-certificates, or create the operator with \
-                     --issuer-ca",
-        )?;
-        Ok(Self { roots: http1::read_roots(path)? })
+        let http = HttpClient::new(Roots::system()?, MAX_RESPONSE_BYTES)?;
+        Ok(Self { http, advice: "point SSL_CERT_FILE at its CA, or give the operator --issuer-ca" })
     }
 
     pub async fn discover(&self, issuer: &str) -> Result<ProviderMetadata, BoxError> {
@@ -100,25 +94,17 @@ impl ProviderClient {
         body: Vec<u8>,
     ) -> Result<Response<Bytes>, BoxError> {
         let uri: Uri = url.parse()?;
-        let (Some("https"), Some(authority), Some(path)) =
-            (uri.scheme_str(), uri.authority(), uri.path_and_query())
-        else {
+        if uri.scheme_str() != Some("https") {
             return Err("one of its addresses does not begin with https://".into());
-        };
-        let request = request
-            .uri(path.as_str())
-            .header(HOST, authority.as_str())
-            .header(ACCEPT, "application/json")
-            .header(USER_AGENT, "keyhole")
-            .body(body)?;
-        http1::with_timeout(async {
-            let host = authority.host().trim_matches(['[', ']']);
-            let port = authority.port_u16().unwrap_or(443);
-            let mut connection =
-                HttpConnection::connect_tls(host, port, self.roots.clone()).await?;
-            connection.send(request, MAX_RESPONSE_BYTES).await
-        })
-        .await
+        }
+        let request =
+            request.uri(uri).header(ACCEPT, "application/json").header(USER_AGENT, "keyhole");
+        match self.http.send(&request.body(body.into())?).await {
+            Err(error) if error.has_unknown_issuer => {
+                Err(format!("{error}; {}", self.advice).into())
+            }
+            outcome => Ok(outcome?),
+        }
     }
 }
 

@@ -67,9 +67,6 @@ pub(super) async fn exchange(
     let claims =
         manager.issuers.verify(&rule.settings, &request.token).await.map_err(
             |error| match error {
-                TokenError::Provider { ref reason, .. } if reason.contains("UnknownIssuer") => {
-                    Status::unavailable(format!("{error}; create the operator with --issuer-ca"))
-                }
                 TokenError::Provider { .. } => Status::unavailable(error.to_string()),
                 _ => refuse(error.to_string()),
             },

@@ -3,24 +3,24 @@
 //! Invariants: no error has a part of a request, which may be a token. Each call is safe to repeat.
 
 use std::path::{Path, PathBuf};
+use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
-use hyper::header::{ACCEPT, AUTHORIZATION, CONTENT_TYPE, HOST, RETRY_AFTER};
+use hyper::header::{ACCEPT, AUTHORIZATION, CONTENT_TYPE, RETRY_AFTER};
 use hyper::{Method, Request, Response, StatusCode};
-use keyhole_wire::http1::{BoxError, HttpConnection, with_timeout};
+use keyhole_wire::http::{BoxError, HttpClient, Roots};
 use parking_lot::Mutex;
-use rustls::RootCertStore;
 use serde_json::Value;
 use tokio::sync::Semaphore;
-use tokio::time::Instant;
+use tokio::time::timeout;
 
 /// Anybody who reaches the port can ask to join, and must not flood the API server through this manager.
 const MAX_CONCURRENT_CALLS: usize = 16;
 /// Enough for the metadata of 5,000 machines.
 const MAX_RESPONSE_BYTES: usize = 64 << 20;
-/// A load balancer may drop an idle connection without a word, which would cost the next call its timeout.
-const MAX_IDLE_TIME: Duration = Duration::from_secs(30);
+/// This includes the wait for a turn.
+const CALL_TIMEOUT: Duration = Duration::from_secs(10);
 const JSON: &str = "application/json";
 const METADATA_LIST: &str = "application/json;as=PartialObjectMetadataList;g=meta.k8s.io;v=v1";
 
@@ -42,8 +42,8 @@ pub(super) struct ApiServer {
     port: u16,
     account_dir: PathBuf,
     calls: Semaphore,
-    /// Each with the time of its last use.
-    idle: Mutex<Vec<(HttpConnection, Instant)>>,
+    /// Dropped after a failure: the CA may have changed, or a new connection may reach a server that works.
+    client: Mutex<Option<Arc<HttpClient>>>,
 }
 
 impl ApiServer {
@@ -57,7 +57,7 @@ impl ApiServer {
             port,
             account_dir: account_dir.to_owned(),
             calls: Semaphore::new(MAX_CONCURRENT_CALLS),
-            idle: Mutex::default(),
+            client: Mutex::default(),
         })
     }
 
@@ -104,16 +104,18 @@ impl ApiServer {
         };
         let request = Request::builder()
             .method(method)
-            .uri(path)
-            .header(HOST, &address)
+            .uri(format!("https://{address}{path}"))
             .header(AUTHORIZATION, format!("Bearer {}", self.account_file("token")?.trim()))
             .header(ACCEPT, accept)
             .header(CONTENT_TYPE, content_type)
-            .body(body.map(Value::to_string).unwrap_or_default().into_bytes());
+            .body(body.map(Value::to_string).unwrap_or_default().into());
         let roots = self.account_file("ca.crt")?;
-        let response = with_timeout(async { self.exchange(&roots, request?).await })
-            .await
-            .inspect_err(|_| self.idle.lock().clear())
+        let outcome = timeout(CALL_TIMEOUT, async { self.exchange(&roots, &request?).await }).await;
+        let outcome = outcome.unwrap_or_else(|_| Err("the request timed out".into()));
+        if !outcome.as_ref().is_ok_and(|response| !response.status().is_server_error()) {
+            *self.client.lock() = None;
+        }
+        let response = outcome
             .map_err(|reason| ApiError::Unreachable { address, reason: reason.to_string() })?;
         let status = response.status();
         let json = serde_json::from_slice::<Value>(response.body());
@@ -129,40 +131,19 @@ impl ApiServer {
     async fn exchange(
         &self,
         roots: &str,
-        request: Request<Vec<u8>>,
+        request: &Request<Bytes>,
     ) -> Result<Response<Bytes>, BoxError> {
         let _permit = self.calls.acquire().await?;
-        // The server may have closed it meanwhile.
-        if let Some(mut connection) = self.take_idle()
-            && connection.is_open().await
-            && let Ok(response) = self.exchange_on(connection, request.clone()).await
-        {
-            return Ok(response);
+        let known = self.client.lock().clone();
+        if let Some(client) = known {
+            match client.send(request).await {
+                Err(error) if error.is_interrupted || error.has_unknown_issuer => {}
+                outcome => return Ok(outcome?),
+            }
         }
-        let mut trusted = RootCertStore::empty();
-        for root in keyhole_wire::pem::certificates(roots.as_bytes())? {
-            trusted.add(root.into())?;
-        }
-        let connection = HttpConnection::connect_tls(&self.host, self.port, trusted).await?;
-        self.exchange_on(connection, request).await
-    }
-
-    async fn exchange_on(
-        &self,
-        mut connection: HttpConnection,
-        request: Request<Vec<u8>>,
-    ) -> Result<Response<Bytes>, BoxError> {
-        let response = connection.send(request, MAX_RESPONSE_BYTES).await?;
-        // Behind a load balancer, a new connection may reach a server that works.
-        if !response.status().is_server_error() {
-            self.idle.lock().push((connection, Instant::now()));
-        }
-        Ok(response)
-    }
-
-    fn take_idle(&self) -> Option<HttpConnection> {
-        let mut idle = self.idle.lock();
-        idle.retain(|(_, used_at)| used_at.elapsed() < MAX_IDLE_TIME);
-        idle.pop().map(|(connection, _)| connection)
+        let roots = Roots::from_der(&keyhole_wire::pem::certificates(roots.as_bytes())?)?;
+        let client = Arc::new(HttpClient::without_proxy(roots, MAX_RESPONSE_BYTES)?);
+        *self.client.lock() = Some(client.clone());
+        Ok(client.send(request).await?)
     }
 }

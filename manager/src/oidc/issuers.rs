@@ -7,7 +7,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use keyhole_state::login::{LoginSettings, TokenClaims};
-use keyhole_wire::http1::BoxError;
+use keyhole_wire::http::BoxError;
 use keyhole_wire::oidc::ProviderClient;
 use parking_lot::Mutex;
 use tokio::time::{Instant, sleep_until};
@@ -76,8 +76,9 @@ impl Issuers {
             issuer: settings.issuer.clone(),
             reason: error.to_string(),
         });
-        if let Ok(keys) = &result {
-            *issuer.keys.lock() = Some((Instant::now(), keys.clone()));
+        match &result {
+            Ok(keys) => *issuer.keys.lock() = Some((Instant::now(), keys.clone())),
+            Err(error) => tracing::warn!("{error}"),
         }
         last.finished = Some((Instant::now(), result.clone()));
         result

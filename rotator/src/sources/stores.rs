@@ -3,7 +3,6 @@
 //! An item's *stamp* changes with its content, like an ETag.
 
 mod aws;
-mod http;
 mod kubernetes;
 mod selection;
 mod sops;

@@ -12,7 +12,7 @@ use keyhole_proto::v1;
 use keyhole_terminal::console::Console;
 use keyhole_terminal::failure::Failure;
 use keyhole_terminal::text::printable;
-use keyhole_wire::http1::BoxError;
+use keyhole_wire::http::BoxError;
 use keyhole_wire::oidc::{ProviderClient, ProviderMetadata};
 use serde::Deserialize;
 use serde::de::DeserializeOwned;

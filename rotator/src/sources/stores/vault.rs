@@ -7,8 +7,9 @@ use base64::Engine;
 use base64::engine::general_purpose::URL_SAFE_NO_PAD;
 use hmac::{Hmac, KeyInit, Mac};
 use hyper::body::Bytes;
-use hyper::header::{HeaderValue, RETRY_AFTER};
-use hyper::{Method, Response, StatusCode};
+use hyper::header::{HeaderMap, HeaderValue, RETRY_AFTER};
+use hyper::{Method, Request, Response, StatusCode, Uri};
+use keyhole_wire::http::{HttpClient, Roots};
 use percent_encoding::{AsciiSet, NON_ALPHANUMERIC, utf8_percent_encode};
 use serde::Deserialize;
 use serde::de::DeserializeOwned;
@@ -16,7 +17,7 @@ use serde_json::{Value, json};
 use sha2::Sha256;
 use zeroize::Zeroizing;
 
-use super::http::HttpClient;
+use super::MAX_INPUT_BYTES;
 use super::selection::{PathKind, Selection};
 use super::{Failure, JsonFields, PageBuilder, Stop};
 use crate::sources::admin::{AdminFile, split_key_value};
@@ -35,7 +36,10 @@ enum Login {
 }
 
 struct Vault<'a> {
-    server: HttpClient,
+    address: String,
+    http: HttpClient,
+    /// Sent with each request.
+    headers: HeaderMap,
     selection: Selection<'a>,
     login: Login,
     /// The auth method's mount path, if it is not the default.
@@ -152,8 +156,15 @@ pub(super) async fn fetch(page: &mut PageBuilder<'_>) -> Result<(), Stop> {
     let selection = Selection::new(page.request, "secret/shop")?;
     let address = or_env(address, "ADDR")
         .ok_or_else(|| Failure::new("the setting address is missing, and VAULT_ADDR is not set"))?;
-    let server = HttpClient::new(&address, or_env(ca, "CACERT"))?;
-    let mut vault = Vault { server, selection, login: Login::find(admin)?.with_role(role)?, auth };
+    let http = http_client(&address, or_env(ca, "CACERT"))?;
+    let mut vault = Vault {
+        address: address.trim_end_matches('/').to_owned(),
+        http,
+        headers: HeaderMap::new(),
+        selection,
+        login: Login::find(admin)?.with_role(role)?,
+        auth,
+    };
     if let Some(namespace) = or_env(namespace, "NAMESPACE") {
         vault.set_header("x-vault-namespace", &namespace)?;
     }
@@ -233,7 +244,37 @@ impl Login {
     }
 }
 
+/// `ca` is a file with the certificates to trust, instead of the system's.
+fn http_client(address: &str, ca: Option<String>) -> Result<HttpClient, Failure> {
+    let uri = if address.contains(['@', '?']) { None } else { address.parse::<Uri>().ok() };
+    let roots = match (uri.as_ref().and_then(Uri::scheme_str), ca) {
+        (Some("https"), Some(file)) => Roots::from_file(file.as_ref()),
+        (Some("https"), None) => Roots::system(),
+        (Some("http"), _) => Ok(Roots::none()),
+        _ => return Err(Failure::new("the address is not valid: write https://HOST:PORT")),
+    };
+    let client = roots.and_then(|roots| HttpClient::new(roots, MAX_INPUT_BYTES));
+    client.map_err(|error| Failure::new(format!("cannot reach {address}: {error}")))
+}
+
 impl Vault<'_> {
+    async fn exchange(
+        &self,
+        method: Method,
+        path: &str,
+        body: Vec<u8>,
+    ) -> Result<Response<Bytes>, Failure> {
+        let unreachable = |reason| Failure::new(format!("cannot reach {}: {reason}", self.address));
+        let request = Request::builder().method(method).uri(format!("{}{path}", self.address));
+        let mut request =
+            request.body(body.into()).map_err(|error| unreachable(error.to_string()))?;
+        request.headers_mut().clone_from(&self.headers);
+        self.http.send(&request).await.map_err(|error| {
+            let hint = "; point the setting ca at the server's CA certificate";
+            unreachable(format!("{error}{}", if error.has_unknown_issuer { hint } else { "" }))
+        })
+    }
+
     fn set_header(&mut self, name: &'static str, value: &str) -> Result<(), Failure> {
         let mut header = match HeaderValue::from_str(value) {
             Ok(header) if value.is_ascii() => header,
@@ -245,7 +286,7 @@ impl Vault<'_> {
             }
         };
         header.set_sensitive(true);
-        self.server.headers.insert(name, header);
+        self.headers.insert(name, header);
         Ok(())
     }
 
@@ -263,7 +304,7 @@ impl Vault<'_> {
                 json!({"role": role, "jwt": jwt.as_str()}),
             ),
         };
-        self.server.headers.remove(TOKEN_HEADER);
+        self.headers.remove(TOKEN_HEADER);
         let path = format!("auth/{}/login", self.auth.unwrap_or(method));
         let response = self.call(Method::POST, &path, body.to_string().into()).await?;
         let reply = serde_json::from_slice::<Value>(response.body()).unwrap_or_default();
@@ -292,7 +333,7 @@ impl Vault<'_> {
             utf8_percent_encode(path, PATH_ESCAPED),
             if is_list { "?list=true" } else { "" }
         );
-        let response = self.server.call(method, &uri, body).await?;
+        let response = self.exchange(method, &uri, body).await?;
         match response.status() {
             StatusCode::TOO_MANY_REQUESTS => {
                 let seconds = response

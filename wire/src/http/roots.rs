@@ -1,0 +1,67 @@
+//! The CAs that vouch for another system. An explicit CA is trusted alone.
+
+use std::path::Path;
+
+use keyhole_domain::strip_bom;
+use rustls::RootCertStore;
+use rustls::pki_types::CertificateDer;
+use rustls::pki_types::pem::PemObject;
+
+use super::BoxError;
+
+/// Where Debian, Red Hat, SUSE and macOS keep the trusted certificates.
+const SYSTEM_BUNDLES: [&str; 4] = [
+    "/etc/ssl/certs/ca-certificates.crt",
+    "/etc/pki/tls/certs/ca-bundle.crt",
+    "/etc/ssl/ca-bundle.pem",
+    "/etc/ssl/cert.pem",
+];
+
+#[derive(Debug)]
+pub struct Roots(pub(super) RootCertStore);
+
+impl Roots {
+    /// For a server without TLS.
+    pub fn none() -> Self {
+        Self(RootCertStore::empty())
+    }
+
+    /// This machine's bundle and `SSL_CERT_FILE`. One of them is enough.
+    pub fn system() -> Result<Self, BoxError> {
+        let bundle = SYSTEM_BUNDLES.into_iter().map(Path::new).find(|path| path.exists());
+        let extra = std::env::var_os("SSL_CERT_FILE").filter(|path| !path.is_empty());
+        let mut all = RootCertStore::empty();
+        let mut failure =
+            "this machine has no CA bundle; install ca-certificates, or set SSL_CERT_FILE".into();
+        for path in bundle.into_iter().chain(extra.as_ref().map(Path::new)) {
+            match Self::from_file(path) {
+                Ok(found) => all.extend(found.0.roots),
+                Err(error) => {
+                    tracing::warn!(%error, "ignoring a file of trusted CAs");
+                    failure = error;
+                }
+            }
+        }
+        if all.is_empty() { Err(failure) } else { Ok(Self(all)) }
+    }
+
+    pub fn from_file(path: &Path) -> Result<Self, BoxError> {
+        let name = path.display();
+        let text = std::fs::read(path).map_err(|error| format!("cannot read {name}: {error}"))?;
+        let mut roots = RootCertStore::empty();
+        match roots
+            .add_parsable_certificates(CertificateDer::pem_slice_iter(strip_bom(&text)).flatten())
+        {
+            (0, _) => Err(format!("{name} contains no PEM certificate").into()),
+            _ => Ok(Self(roots)),
+        }
+    }
+
+    pub fn from_der(certificates: &[impl AsRef<[u8]>]) -> Result<Self, BoxError> {
+        let mut roots = RootCertStore::empty();
+        for certificate in certificates {
+            roots.add(CertificateDer::from(certificate.as_ref()))?;
+        }
+        Ok(Self(roots))
+    }
+}
