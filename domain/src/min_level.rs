@@ -107,3 +107,5 @@ pub const FALLBACKS: u32 = 5;
 pub const FLEETS: u32 = 5;
 /// A failure after a refused open is not blamed on the value.
 pub const LATE_OPEN_FAILURES: u32 = 5;
+/// An operator can be changed, which ends its sessions.
+pub const OPERATOR_UPDATES: u32 = 5;

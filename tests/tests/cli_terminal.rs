@@ -11,7 +11,7 @@ use keyhole_tests::{Cluster, CommandOutput, Machine, keyhole_binary, plain_comma
 
 /// Runs a shell command at a terminal, and types these keys. The result's stdout is everything that
 /// the terminal showed.
-fn at_terminal(shell: &str, environment: &[(&str, &str)], keys: &str) -> CommandOutput {
+pub(super) fn at_terminal(shell: &str, environment: &[(&str, &str)], keys: &str) -> CommandOutput {
     run(terminal(shell, environment), keys.as_bytes())
 }
 

@@ -1,5 +1,6 @@
 //! Logins through npm's oidc-provider, with a real browser. `store_products.rs` has Vault's provider.
 
+mod offboarding;
 mod proxies;
 mod runners;
 

@@ -5,6 +5,7 @@
 //! credentials file.
 
 mod issuer;
+mod update;
 
 use std::path::PathBuf;
 use std::time::Duration;
@@ -20,6 +21,7 @@ use keyhole_domain::min_level;
 use keyhole_proto::v1;
 use keyhole_terminal::console::{Console, for_each};
 use keyhole_terminal::failure::Failure;
+use keyhole_terminal::prompt::confirm;
 use keyhole_terminal::render::datum::Datum;
 use keyhole_terminal::render::filter::{Filter, FilterSubject};
 use keyhole_terminal::render::inspect::{InspectFormat, InspectOptions, pretty_lines};
@@ -55,6 +57,12 @@ pub enum OperatorCommand {
         Send the file to the operator over a private channel; the key in it is stored nowhere else. To import \
         it: keyhole context create NAME --from FILE")]
     Create(Box<OperatorCreateArgs>),
+    /// Change an operator for logins or pods, and end its sessions
+    #[command(after_help = "Examples:\n  \
+        keyhole operator update ops                         # only ends the sessions\n  \
+        keyhole operator update ops --claim groups=platform\n\n\
+        A given option replaces all its earlier values, and the others stay. --issuer begins a new rule.")]
+    Update(Box<update::OperatorUpdateArgs>),
     /// Renew the certificate of a context
     #[command(after_help = "Examples:\n  \
         keyhole operator renew\n  \
@@ -154,6 +162,9 @@ pub struct OperatorInspectArgs {
 /// Arguments of `keyhole operator rm`.
 #[derive(Debug, Args)]
 pub struct OperatorRmArgs {
+    /// Do not ask before removing the operator of your own login
+    #[arg(short, long)]
+    force: bool,
     /// Names or ids
     #[arg(required = true, value_name = "OPERATOR")]
     operators: Vec<String>,
@@ -167,6 +178,7 @@ impl OperatorCommand {
     ) -> Result<(), Failure> {
         match self {
             Self::Create(create) => create.run(global, console).await,
+            Self::Update(update) => update.run(global, console).await,
             Self::Renew => renew(global, console).await,
             Self::Ls(options) => list(&options, global, console).await,
             Self::Inspect(inspect) => inspect.run(global, console).await,
@@ -187,7 +199,8 @@ impl OperatorCreateArgs {
             seconds: self.expiry.as_secs(),
             csr: Default::default(),
             pods: self.pods,
-            login: self.login.into_rule()?,
+            login: self.login.applied_to(None)?,
+            replaces: None,
             recipients: self.recipient,
         };
         let Some(out) = self.out else {
@@ -392,6 +405,16 @@ fn pretty(operator: &v1::OperatorInfo, now: u64) -> String {
 
 impl OperatorRmArgs {
     async fn run(self, global: &GlobalOptions, console: &mut Console) -> Result<(), Failure> {
+        if let Some(own) = update::own_login(global, &self.operators)?
+            && !self.force
+            && console.is_interactive()
+        {
+            let question = format!(
+                "You are logged in as {own}, so you cannot create it again, and its users are locked \
+                 out. 'keyhole operator update {own}' only ends its sessions, or changes it."
+            );
+            confirm(console, &question)?;
+        }
         let mut manager = ManagerClient::connect(global).await?;
         let remove = async |console: &mut Console, name: &str| {
             let removed = manager.api.remove_operator(object_request(name)).await?.into_inner();

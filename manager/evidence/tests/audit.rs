@@ -10,7 +10,8 @@ use std::ops::ControlFlow;
 
 use keyhole_domain::NodeId;
 use keyhole_evidence::audit::{
-    Decoder, DeliverySnapshot, Entry, EventDraft, LineKinds, Log, Missing, Query, QueryFilter,
+    Decoder, DeliverySnapshot, Entry, EventActor, EventDraft, LineKinds, Log, Missing, Query,
+    QueryFilter,
 };
 use keyhole_state::*;
 use proptest::prelude::*;
@@ -249,4 +250,66 @@ fn legacy_lines_are_redacted_for_scoped_viewers_and_report_gaps() {
     assert!(!audited.exposed(root_filter.clone()).1);
     let later = QueryFilter { since: u64::MAX / 2, ..root_filter };
     assert!(!audited.exposed(later).1, "the change still applies in a later period");
+}
+
+#[test]
+fn a_persons_access_ends_with_their_last_session() {
+    let mut audited = AuditedState::at_level(5);
+    let mut apply = |hour: u64, command| {
+        let at = keyhole_domain::Timestamp::from_secs(1 + hour * 3600);
+        audited.apply(&Envelope { at, ..envelope(command) });
+    };
+    let secret = keyhole_domain::SecretId::from_entropy([1; 16]);
+    let service = keyhole_domain::ServiceId::from_entropy([1; 16]);
+    let value =
+        || SealedValue { epoch: 1, salt: [0; 32], ciphertext: vec![0; 17], expires_at: None };
+    let grant = GrantRequest {
+        secret,
+        target: "db".parse().unwrap(),
+        uid: 0,
+        gid: 0,
+        mode: keyhole_domain::FileMode::DEFAULT,
+        pinned: None,
+        reads: Default::default(),
+        window: keyhole_domain::Window::OFF,
+    };
+    let spec = ServiceRequest { grants: vec![grant], ..Default::default() };
+    apply(
+        0,
+        Command::CreateSecret {
+            id: secret,
+            name: "db".parse().unwrap(),
+            labels: Default::default(),
+            value: value(),
+        },
+    );
+    apply(0, Command::CreateService { id: service, name: "web".parse().unwrap(), spec });
+    apply(0, Command::JoinNode(NewNode::new(node(0), "alpha".into())));
+    apply(
+        0,
+        Command::ClaimTask {
+            id: keyhole_domain::TaskId::MIN,
+            service,
+            node: node(0),
+            cgroup: "/task".into(),
+            pod: None,
+            is_running: false,
+            succeeds: None,
+        },
+    );
+    for (hour, number) in [(7, 2), (9, 3)] {
+        let version = keyhole_domain::Version::new(number).unwrap();
+        let items = vec![RotateItem { id: secret, version, value: value() }];
+        apply(hour, Command::RotateSecrets { items, results: Vec::new(), mismatches: Vec::new() });
+    }
+
+    // The person has only created the service.
+    let root = EventActor::Local { uid: 0, gid: 0, pid: 1, login_uid: None };
+    let subject = Some(keyhole_domain::LoginSubject { id: "leaver".into(), name: None }.into());
+    let person = EventActor::Operator { id: node(1).to_string(), name: "ops".into(), subject };
+    let [root, person] = [root, person].map(|actor| serde_json::to_string(&actor).unwrap());
+    audited.lines[1] = audited.lines[1].replace(&root, &person);
+    let (found, _) =
+        audited.exposed(QueryFilter { actor: Some("leaver".into()), ..QueryFilter::default() });
+    assert_eq!(Vec::from_iter(found.into_iter().map(|(.., version)| version)), [1, 2]);
 }

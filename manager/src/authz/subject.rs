@@ -122,7 +122,9 @@ fn remote_operator(
     let act = act.ok_or_else(|| denied("operators may not do this".to_owned()))?;
     let id = identity.id.parse().map_err(|_| no_certificate())?;
     if identity.login.is_some() && !state.operators().contains_key(&id) {
-        return Err(denied("the operator of this login was removed; log in again".to_owned()));
+        return Err(denied(
+            "the operator of this login was removed or updated; log in again".to_owned(),
+        ));
     }
     let operator = state.admit_operator(id, act).map_err(|refused| denied(refused.to_string()))?;
     if !operator.has_key() {

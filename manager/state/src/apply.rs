@@ -187,6 +187,7 @@ impl State {
                 self.sync_tasks(at, *node, live, *seen, *ca_number)
             }
             Command::CreateOperator(operator) => self.create_operator(operator),
+            Command::ReplaceOperator { id, operator } => self.replace_operator(*id, operator),
             Command::NoteOlderCopy { id, copy } => self.note_older_copy(*id, *copy),
             Command::RenewOperator { id, not_after, ca_number, keeps_former_ca } => {
                 self.renew_operator(*id, *not_after, *ca_number, *keeps_former_ca)

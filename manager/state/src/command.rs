@@ -211,6 +211,8 @@ pub enum Command {
     SyncTasks { node: NodeId, live: Vec<TaskId>, seen: Option<Revision>, ca_number: u32 },
     /// Creates an operator.
     CreateOperator(Box<Operator>),
+    /// Replaces an operator by one with a new id, which ends its sessions. This needs cluster level 5.
+    ReplaceOperator { id: NodeId, operator: Box<Operator> },
     /// An operator gets a new certificate, which expires at `not_after`, in Unix seconds. The
     /// operator used an older certificate to ask for the new one. `ca_number` is the number of the
     /// root CA that signed this older certificate.

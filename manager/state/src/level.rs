@@ -49,6 +49,7 @@ fn required_level(command: &Command) -> Option<(u32, String)> {
         Command::AskRotation { .. } | Command::RotateAtSource { .. } => {
             (1, "a rotation at the source")
         }
+        Command::ReplaceOperator { .. } => (5, "an update of an operator"),
         Command::CreateOperator(new) if new.login.is_some() => (4, "an operator with an issuer"),
         Command::CreateOperator(new) if new.pods.is_some() => (3, "an operator for pods"),
         Command::CreateOperator(new) => match new.role {

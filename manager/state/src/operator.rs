@@ -154,6 +154,28 @@ impl State {
         Ok(CommandEffects::rows([RowKey::Operator(id)], Outcome::Done))
     }
 
+    pub(crate) fn replace_operator(
+        &mut self,
+        id: NodeId,
+        new: &Operator,
+    ) -> Result<CommandEffects, Rejection> {
+        let old = self.operators.remove(&id).ok_or_else(|| not_found(id))?;
+        let created =
+            self.create_operator(&Operator { renewed_for_ca: old.renewed_for_ca, ..new.clone() });
+        let mut effects = created.inspect_err(|_| {
+            self.operators.insert(id, old);
+        })?;
+        effects.rows.insert(RowKey::Operator(id));
+        // Its users may still have only a previous root CA.
+        if let Some(cluster) = &mut self.cluster
+            && cluster.uncertified_operators.remove(&id)
+        {
+            cluster.uncertified_operators.insert(new.id);
+            effects.rows.insert(RowKey::Cluster);
+        }
+        Ok(effects)
+    }
+
     pub(crate) fn renew_operator(
         &mut self,
         id: NodeId,

@@ -142,7 +142,7 @@ pub(crate) fn action_for(command: &Command) -> Option<ActionKind> {
         Command::ChangeCluster(change) if change.address.is_none() => ActionKind::UpdateCluster,
         Command::ForgetFormerCas | Command::RaiseLevel { .. } => ActionKind::UpdateCluster,
         Command::NoteBackup { .. } => ActionKind::Backup,
-        Command::CreateOperator(_) => ActionKind::CreateOperator,
+        Command::CreateOperator(_) | Command::ReplaceOperator { .. } => ActionKind::CreateOperator,
         Command::RenewOperator { .. } => ActionKind::RenewOperator,
         Command::RemoveOperator { .. } => ActionKind::RemoveOperator,
         Command::Init(_)

@@ -184,6 +184,7 @@ impl TestManager {
             recipients.push(age::pq::Identity::generate().to_public().to_string());
         }
         let request = v1::CreateOperatorRequest {
+            replaces: None,
             name: name.to_owned(),
             role: role.into(),
             secrets: names.clone(),

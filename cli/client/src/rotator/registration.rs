@@ -215,6 +215,7 @@ async fn extend_operator(
         manager.api.remove_operator(object_request(&registered.id)).await?;
     }
     let request = v1::CreateOperatorRequest {
+        replaces: None,
         name: name.clone(),
         role: v1::OperatorRole::Rotator.into(),
         secrets,

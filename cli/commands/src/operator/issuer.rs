@@ -7,7 +7,7 @@ use keyhole_client::credentials::certificates;
 use keyhole_proto::v1::{self, login_rule_record::Claim};
 use keyhole_terminal::failure::Failure;
 
-#[derive(Debug, Args)]
+#[derive(Debug, Default, PartialEq, Args)]
 #[command(next_help_heading = "Login")]
 pub(super) struct IssuerOptions {
     /// Let people or pipelines log in through this OpenID Connect issuer, instead of a key
@@ -34,18 +34,29 @@ pub(super) struct IssuerOptions {
 }
 
 impl IssuerOptions {
-    pub(super) fn into_rule(self) -> Result<Option<v1::LoginRuleRecord>, Failure> {
-        let (Some(issuer), Some(audience)) = (self.issuer, self.audience) else { return Ok(None) };
-        let ca = self.issuer_ca.as_deref().map(certificates).transpose()?;
-        let settings = v1::LoginSettings {
-            issuer,
-            audience,
-            client_id: self.client_id,
-            client_secret: self.public_client_secret,
-            scopes: self.scope,
-            issuer_ca: ca.into_iter().flatten().map(Into::into).collect(),
+    /// The rule with the given options. `--issuer` begins a new one.
+    pub(super) fn applied_to(
+        self,
+        rule: Option<v1::LoginRuleRecord>,
+    ) -> Result<Option<v1::LoginRuleRecord>, Failure> {
+        let (mut settings, mut claims) = match (self.issuer, rule) {
+            (Some(issuer), _) => (v1::LoginSettings { issuer, ..Default::default() }, Vec::new()),
+            (None, Some(rule)) => (rule.settings.unwrap_or_default(), rule.claims),
+            (None, None) => return Ok(None),
         };
-        Ok(Some(v1::LoginRuleRecord { settings: Some(settings), claims: self.claim }))
+        settings.audience = self.audience.unwrap_or(settings.audience);
+        settings.client_id = self.client_id.or(settings.client_id);
+        settings.client_secret = self.public_client_secret.or(settings.client_secret);
+        if let Some(file) = self.issuer_ca {
+            settings.issuer_ca = certificates(&file)?.into_iter().map(Into::into).collect();
+        }
+        if !self.scope.is_empty() {
+            settings.scopes = self.scope;
+        }
+        if !self.claim.is_empty() {
+            claims = self.claim;
+        }
+        Ok(Some(v1::LoginRuleRecord { settings: Some(settings), claims }))
     }
 }
 

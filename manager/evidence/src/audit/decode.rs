@@ -19,7 +19,7 @@ use super::value::SecretVersionRef;
 pub enum Entry {
     /// A command, which every manager logs.
     Change(Event),
-    /// A request that only the receiving manager logs: the start of a backup, a confirmed value, or
+    /// A request that only the receiving manager logs: a login, the start of a backup, a confirmed value, or
     /// a denied request.
     Request(Event),
     /// A read, which only the node's manager logs.
@@ -109,6 +109,7 @@ struct Timestamped {
 struct OtherLine {
     read: Option<Read>,
     backup: Option<EventLine>,
+    login: Option<EventLine>,
     same_values: Option<EventLine>,
     refused: Option<EventLine>,
     file: Option<Timestamped>,
@@ -280,6 +281,14 @@ impl OtherLine {
         }
         if let Some(backup) = self.backup {
             return Decoded::request(backup.into_event());
+        }
+        if let Some(login) = self.login {
+            return Decoded::request(Event::new(
+                0,
+                login.at,
+                login.actor,
+                "operator.log-in".to_owned(),
+            ));
         }
         if let Some(same) = self.same_values {
             return Decoded::request(same.into_same_values());

@@ -7,6 +7,7 @@ mod access;
 mod changes;
 mod exposed;
 mod operator;
+mod person;
 mod reads;
 mod walk;
 
@@ -22,6 +23,7 @@ pub use exposed::{ExposedRow, Exposure};
 pub use reads::{ReadRow, SecretNames, end_of_day, start_of_day};
 pub use walk::{Cause, DeliverySnapshot};
 
+use self::person::Person;
 use super::decode::{Decoder, Entry, LineKinds};
 use super::event::{EventActor, Facts, MachineRef, Object};
 use super::gap::Gaps;
@@ -76,12 +78,14 @@ pub struct QueryFilter {
 }
 
 /// A filter, combined with the viewer's scope.
-#[derive(Debug)]
+#[derive(Debug, Clone)]
 pub struct Query {
     filter: QueryFilter,
     scope: Scope,
     /// The current id of the filter's actor. Lines from before 0.3 identify operators only by id.
     actor_id: Option<String>,
+    /// Empty until [`Self::with_person`] has looked in the log.
+    person: Person,
 }
 
 /// The result of a query on one manager.
@@ -169,7 +173,18 @@ impl Query {
             Ok(operator) => Some(operator.id),
             Err(_) => state.find_node(actor, LookupIntent::Change).ok().map(|node| node.id),
         });
-        Self { filter, scope, actor_id: actor_id.map(|id| id.to_string()) }
+        Self {
+            filter,
+            scope,
+            actor_id: actor_id.map(|id| id.to_string()),
+            person: Person::default(),
+        }
+    }
+
+    /// Finds the logins that the filter's actor stands for, under any name.
+    fn with_person(&self, log: &impl Log) -> io::Result<Self> {
+        let person = self.filter.actor.as_ref().map(|name| Person::find(log, name)).transpose()?;
+        Ok(Self { person: person.unwrap_or_default(), ..self.clone() })
     }
 
     fn is_actor(&self, event_actor: &EventActor) -> bool {
@@ -179,7 +194,7 @@ impl Query {
             EventActor::Operator { id, name, subject } => {
                 has_id(id)
                     || matches_node(actor, id, name)
-                    || subject.as_ref().is_some_and(|subject| subject.is_named(actor))
+                    || subject.as_ref().is_some_and(|subject| self.person.is(id, subject))
             }
             EventActor::Local { uid, login_uid, .. } => {
                 parse_uid(actor).is_some_and(|wanted| wanted == *uid || Some(wanted) == *login_uid)

@@ -73,7 +73,12 @@ pub(super) async fn create(
             ));
         }
         let created = manager.view(by, |state| info(state, &operator));
-        manager.propose(by, Command::CreateOperator(Box::new(operator))).await?;
+        let operator = Box::new(operator);
+        let command = match request.replaces {
+            Some(id) => Command::ReplaceOperator { id: id.parse().map_err(invalid)?, operator },
+            None => Command::CreateOperator(operator),
+        };
+        manager.propose(by, command).await?;
         return Ok(v1::OperatorCertificate {
             operator: Some(created),
             warning,

@@ -42,6 +42,7 @@ oneof!(Command as envelope::Command,
         SyncTasks { node, live, seen, ca_number }
         RenewOperator { id, not_after, ca_number, keeps_former_ca }
         NoteOlderCopy { id, copy }
+        ReplaceOperator { id, operator }
         RemoveOperator { id }
         NoteNodeShutdown { node, announced }
         ExpireNode { id }

@@ -41,15 +41,16 @@ impl Query {
         let filter = &self.filter;
         let mut result =
             QueryResult { found: Vec::new(), gaps: Gaps::default(), is_subject_known: false };
+        let query = self.with_person(log)?;
         let mut index = 0;
         let select = |entry| match entry {
             Entry::Change(event) => {
                 index = event.index;
-                self.change_row(event, &mut result)
+                query.change_row(event, &mut result)
             }
             // A request has no log index, so it is sorted with the preceding change.
             Entry::Request(event) if !event.succeeded() && filter.actor.is_some() => {
-                self.change_row(Event { index, ..event }, &mut result)
+                query.change_row(Event { index, ..event }, &mut result)
             }
             Entry::Gap(gap) => {
                 let may_hide_refusals = gap.may_hide(Missing::Refusals) && filter.actor.is_some();

@@ -55,7 +55,8 @@ impl Query {
             (Some(node), _) => (Subject::Node(node.clone()), None),
             (None, Some(service)) => (Subject::Service(service.clone()), None),
             (None, None) => {
-                let history = OperatorHistory::load(self, log, snapshot.index, &mut gaps)?;
+                let history =
+                    OperatorHistory::load(&self.with_person(log)?, log, snapshot.index, &mut gaps)?;
                 (history.subject(), Some(history))
             }
         };

@@ -2,13 +2,14 @@
 //!
 //! An operator knows every version that they wrote. An operator who changed a [`Route`] may have
 //! redirected it to their own machine, so they may know everything delivered over it until their
-//! removal. This includes routes changed before the query's period.
+//! removal, or the end of their last login. This includes routes changed before the query's period.
 
 mod notes;
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::io;
 
+use keyhole_state::login::PERSON_SESSION;
 use keyhole_state::{Secret, State};
 
 use super::walk::{Cause, Finding, Findings, Subject};
@@ -82,8 +83,11 @@ pub(super) struct OperatorHistory {
     created_operators: BTreeSet<String>,
     /// By the operator's id.
     rights: BTreeMap<String, Rights>,
-    /// If they are the subject of logins, the ids of the operators as which they have acted.
-    acted_as: BTreeSet<String>,
+    /// If they are the subject of logins, the ids of the operators as which they have acted,
+    /// each with the time of their last event.
+    acted_as: BTreeMap<String, u64>,
+    /// The commands of everybody.
+    changes: Vec<Moment>,
     /// By id, for all operators.
     removals: BTreeMap<String, (Moment, Option<Rights>)>,
     sent: Findings,
@@ -108,7 +112,7 @@ impl OperatorHistory {
         gaps: &mut Gaps,
     ) -> io::Result<Self> {
         let name = query.filter.actor.clone().unwrap_or_default();
-        let is_active = query.actor_id.is_some() || parse_uid(&name).is_some();
+        let is_active = query.actor_id.is_some();
         let since = query.filter.since;
         let mut history = Self { name, since, is_active, ..Self::default() };
 
@@ -120,6 +124,12 @@ impl OperatorHistory {
             {
                 history.record_event(&event);
                 if query.is_actor(&event.actor) {
+                    if let EventActor::Operator { id, subject: Some(subject), .. } = &event.actor
+                        && query.person.is(id, subject)
+                    {
+                        let last = history.acted_as.entry(id.clone()).or_default();
+                        *last = event.at.max(*last);
+                    }
                     history.record_own_event(event, gaps);
                 }
             }
@@ -132,11 +142,17 @@ impl OperatorHistory {
             _ => {}
         })?;
 
+        // A number may also be a subject, as on GitLab.
+        history.is_active |= parse_uid(&history.name).is_some() && history.acted_as.is_empty();
         history.add_shared_operators();
         if snapshot_at > 0 {
             history.discard_unconfirmed(snapshot_at);
         }
-        if !history.is_active && history.has_events && history.rights.is_empty() {
+        if !history.is_active
+            && history.has_events
+            && history.rights.is_empty()
+            && history.acted_as.is_empty()
+        {
             gaps.add(UNKNOWN_RIGHTS);
         }
         if history.may_have_hidden_routes() {
@@ -145,14 +161,16 @@ impl OperatorHistory {
         Ok(history)
     }
 
-    /// The access of a login's subject ends with the last of the operators as which it has acted.
+    /// The access of a login's subject ends with its last session. Only one manager logs a login, so
+    /// the session is counted from the last event of any kind.
     fn add_shared_operators(&mut self) {
-        for id in &self.acted_as {
-            let Some((removed, rights)) = self.removals.remove(id) else {
-                self.is_active = true;
-                continue;
-            };
-            self.removed = self.removed.max(Some(removed));
+        for (id, last_at) in &self.acted_as {
+            let at = last_at.saturating_add(PERSON_SESSION.as_secs() * 1_000_000_000);
+            let later = self.changes.iter().filter(|change| change.at > at);
+            let expired =
+                Moment { at, index: later.map(|change| change.index).min().unwrap_or(u64::MAX) };
+            let (removed, rights) = self.removals.remove(id).unwrap_or((Moment::NEVER, None));
+            self.removed = self.removed.max(Some(removed.min(expired)));
             self.rights.extend(rights.map(|rights| (id.clone(), rights)));
         }
     }
@@ -190,10 +208,16 @@ impl OperatorHistory {
         for first in event.written.iter().filter(|value| value.version == 1) {
             self.created.insert(first.id.clone(), event.at);
         }
-        if event.action == "operator.rm"
-            && let Some(Object::Operator { id, rights, .. }) = event.facts.objects.first()
+        if event.index > 0 {
+            self.changes.push(moment);
+        }
+        if matches!(&*event.action, "operator.rm" | "operator.update")
+            && let Some(Object::Operator { id, name, rights }) = event.facts.objects.last()
         {
             self.removals.insert(id.clone(), (moment, rights.clone()));
+            if name.as_ref().is_some_and(|name| matches_node(&self.name, id, name)) {
+                self.removed = self.removed.max(Some(moment));
+            }
         }
         match (&*event.action, event.facts.objects.first()) {
             (action, Some(Object::Operator { id, name: Some(name), rights }))
@@ -203,12 +227,8 @@ impl OperatorHistory {
                 if let Some(rights) = rights {
                     self.rights.insert(id.clone(), rights.clone());
                 }
-                match action {
-                    "operator.rm" => self.removed = self.removed.max(Some(moment)),
-                    "operator.create" if self.created_at.is_none_or(|at| event.at < at) => {
-                        self.created_at = Some(event.at);
-                    }
-                    _ => {}
+                if action == "operator.create" && self.created_at.is_none_or(|at| event.at < at) {
+                    self.created_at = Some(event.at);
                 }
             }
             ("node.join", Some(Object::Node(node))) => {
@@ -231,11 +251,7 @@ impl OperatorHistory {
     fn record_own_event(&mut self, event: Event, gaps: &mut Gaps) {
         self.has_events = true;
         let moment = Moment::from_event(&event);
-        if let EventActor::Operator { id, subject: Some(subject), .. } = &event.actor
-            && subject.is_named(&self.name)
-        {
-            self.acted_as.insert(id.clone());
-        }
+        self.is_active |= matches!(event.actor, EventActor::Local { .. });
         if event.at >= self.since {
             self.record_values(&event);
         } else {
@@ -245,7 +261,7 @@ impl OperatorHistory {
         match event.facts.objects.first() {
             Some(Object::Token(token)) => self.token(*token).seen.push(moment),
             Some(Object::Operator { name: Some(name), .. })
-                if event.action == "operator.create" =>
+                if matches!(&*event.action, "operator.create" | "operator.update") =>
             {
                 self.created_operators.insert(name.clone());
             }

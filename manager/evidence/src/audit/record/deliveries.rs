@@ -111,6 +111,7 @@ impl<'a> Footprint<'a> {
             | Command::WakeRollouts { .. }
             | Command::ConfirmRevocations { .. }
             | Command::CreateOperator(_)
+            | Command::ReplaceOperator { .. }
             | Command::RenewOperator { .. }
             | Command::RemoveOperator { .. }
             | Command::AddMember { .. }

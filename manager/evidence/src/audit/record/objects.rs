@@ -45,6 +45,7 @@ pub(super) fn action(command: &Command) -> Option<&'static str> {
         Command::EndTask { .. } => "task.end",
         Command::SyncTasks { .. } => "task.sync",
         Command::CreateOperator(_) => "operator.create",
+        Command::ReplaceOperator { .. } => "operator.update",
         Command::RenewOperator { .. } => "operator.renew",
         Command::RemoveOperator { .. } => "operator.rm",
         Command::JoinNode(_) => "node.join",
@@ -222,6 +223,11 @@ pub(super) fn objects(state: &State, command: &Command) -> Vec<Object> {
         }
         Command::NoteLevel { node: id, level } => vec![node(state, id), numbered("level", level)],
         Command::CreateOperator(new) => new_operator(new),
+        Command::ReplaceOperator { id, operator: new } => {
+            let old =
+                [Object::Text("replacing".to_owned()), operator(*id, state.operators().get(id))];
+            new_operator(new).into_iter().chain(old).collect()
+        }
         Command::RenewOperator { id, .. } | Command::RemoveOperator { id } => {
             vec![operator(*id, state.operators().get(id))]
         }

@@ -392,6 +392,7 @@ fn history() -> Vec<Command> {
     commands.push(rollout::step_states());
     commands.extend(fallback::commands(commands.len() as u64));
     commands.extend(fleet::commands());
+    commands.push(operators::update());
     commands
 }
 

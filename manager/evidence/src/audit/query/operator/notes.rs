@@ -1,6 +1,7 @@
 //! Notes about an operator that accompany the list of exposed versions.
 
 use std::collections::BTreeSet;
+use std::time::{Duration, UNIX_EPOCH};
 
 use keyhole_state::{Role, Scope, Secret, State};
 
@@ -24,6 +25,15 @@ impl OperatorHistory {
         if viewer.is_limited() {
             return notes;
         }
+        if let Some(end) = self.removed
+            && !self.is_active
+            && !self.acted_as.is_empty()
+        {
+            notes.push(format!(
+                "without a new login, the access of {name} ends no later than {}",
+                humantime::format_rfc3339_seconds(UNIX_EPOCH + Duration::from_nanos(end.at))
+            ));
+        }
         if self.has_earlier_values {
             notes.push(
                 "this operator also knows values from before the period; for offboarding, ask \
@@ -44,7 +54,7 @@ impl OperatorHistory {
             operators.filter(|name| self.created_operators.contains(*name)).collect();
         if !created.is_empty() {
             notes.push(format!(
-                "this operator created other operators, and may have kept their credentials: {}",
+                "this operator created other operators, or changed them, and may still have access to them: {}",
                 created.join(", ")
             ));
         }
@@ -56,7 +66,7 @@ impl OperatorHistory {
         let name = &self.name;
         let mut held_rights: Vec<Rights> = self.rights.values().cloned().collect();
         held_rights.extend(state.find_operator(name).map(operator_rights));
-        let shared = self.acted_as.iter().filter_map(|id| state.find_operator(id).ok());
+        let shared = self.acted_as.keys().filter_map(|id| state.find_operator(id).ok());
         held_rights.extend(shared.map(operator_rights));
         if held_rights.is_empty() {
             parse_uid(name)?;

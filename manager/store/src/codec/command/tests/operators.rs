@@ -38,6 +38,12 @@ pub(super) fn commands() -> Vec<Command> {
     ]
 }
 
+pub(super) fn update() -> Command {
+    let Command::CreateOperator(mut operator) = commands().remove(0) else { unreachable!() };
+    let id = std::mem::replace(&mut operator.id, NodeId::from_entropy([48; 16]));
+    Command::ReplaceOperator { id, operator }
+}
+
 pub(super) fn subject() -> Box<LoginSubject> {
     LoginSubject { id: "7".into(), name: Some("ann".into()) }.into()
 }

@@ -1,0 +1,109 @@
+//! `keyhole operator update`: replaces an operator without a key in one step.
+
+use clap::builder::Resettable::Reset;
+use clap::{Arg, Args};
+use keyhole_client::contexts::ContextStore;
+use keyhole_client::manager::{ManagerClient, failure_about, object_request};
+use keyhole_client::options::global::GlobalOptions;
+use keyhole_domain::min_level;
+use keyhole_proto::v1;
+use keyhole_terminal::console::Console;
+use keyhole_terminal::failure::Failure;
+use keyhole_terminal::prompt::confirm;
+
+use super::issuer::IssuerOptions;
+use super::{Role, create_without_key};
+
+/// Arguments of `keyhole operator update`.
+#[derive(Debug, Args)]
+#[command(mut_args(allow_alone))]
+pub struct OperatorUpdateArgs {
+    /// Name or id of the operator
+    #[arg(id = "operators", value_name = "OPERATOR")]
+    operator: String,
+    /// New role
+    #[arg(long, value_enum)]
+    role: Option<Role>,
+    /// Allow only secrets whose names match this pattern; '*' allows all
+    #[arg(long, value_name = "PATTERN")]
+    secrets: Vec<String>,
+    /// Allow only services whose names match this pattern; '*' allows all
+    #[arg(long, value_name = "PATTERN")]
+    services: Vec<String>,
+    /// Do not ask before changing the operator of your own login
+    #[arg(short, long)]
+    force: bool,
+    #[command(flatten)]
+    login: IssuerOptions,
+}
+
+/// Lifts the conditions that the options of a login have in `operator create`.
+fn allow_alone(arg: Arg) -> Arg {
+    if arg.get_id() == "issuer" { arg.conflicts_with(Reset) } else { arg.requires(Reset) }
+}
+
+impl OperatorUpdateArgs {
+    pub(super) async fn run(
+        self,
+        global: &GlobalOptions,
+        console: &mut Console,
+    ) -> Result<(), Failure> {
+        let mut manager = ManagerClient::connect(global).await?;
+        manager.require_level(min_level::OPERATOR_UPDATES, "'operator update'").await?;
+        let found = manager.api.inspect_operator(object_request(&self.operator)).await;
+        let old = found.map_err(failure_about(&self.operator))?.into_inner();
+        let name = &old.name;
+        let changes_rule = self.login != IssuerOptions::default();
+        if old.login.is_none() && (old.pods.is_none() || changes_rule) {
+            return Err(Failure::new(format!(
+                "operator {name} has no issuer; create another operator, and then remove this one"
+            )));
+        }
+
+        let changes_rights =
+            self.role.is_some() || !self.secrets.is_empty() || !self.services.is_empty();
+        if (changes_rule || changes_rights)
+            && !self.force
+            && console.is_interactive()
+            && own_login(global, &[self.operator])?.is_some()
+        {
+            let risk = "so undoing a mistake would need another admin, or a manager's machine";
+            confirm(console, &format!("You are logged in as {name}, {risk}."))?;
+        }
+        let request = v1::CreateOperatorRequest {
+            name: name.clone(),
+            role: self.role.map_or(old.role, |role| role.to_proto().into()),
+            secrets: patterns(self.secrets, old.secrets),
+            services: patterns(self.services, old.services),
+            recipients: old.recipients,
+            pods: old.pods,
+            login: self.login.applied_to(old.login)?,
+            replaces: Some(old.id),
+            ..Default::default()
+        };
+        create_without_key(&mut manager, request, console).await?;
+        console.note(&format!(
+            "All sessions of {name} have ended, so its users have to log in again."
+        ));
+        Ok(())
+    }
+}
+
+fn patterns(given: Vec<String>, old: Vec<String>) -> Vec<String> {
+    match &given[..] {
+        [] => old,
+        [only] if only == "*" => Vec::new(),
+        _ => given,
+    }
+}
+
+/// The name of the operator as which this command is logged in, if it is among these names and ids.
+pub(super) fn own_login(
+    global: &GlobalOptions,
+    operators: &[String],
+) -> Result<Option<String>, Failure> {
+    let Some(context) = ContextStore::selected_context(global)? else { return Ok(None) };
+    let own = &context.bundle;
+    let is_listed = operators.contains(&own.operator) || operators.contains(&own.id);
+    Ok((is_listed && own.subject.is_some()).then(|| own.operator.clone()))
+}
