@@ -85,6 +85,13 @@ groups:
         annotations:
           summary: "New machines cannot join {{ $labels.job }}, because their token has been replaced"
           description: "To see which, and what to do, run: keyhole status"
+      - alert: KeyholeOpenLogin
+        expr: max by (job) (keyhole_problems{kind="open_login"}) > 0
+        for: 10m
+        labels: {severity: warning}
+        annotations:
+          summary: "Any repository on GitHub or GitLab can log in to {{ $labels.job }}"
+          description: "To see which, and what to do, run: keyhole status"
       - alert: KeyholeLateOpen
         expr: max by (job) (keyhole_problems{kind="late_open"}) > 0
         for: 0m

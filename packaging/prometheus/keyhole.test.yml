@@ -54,6 +54,7 @@ tests:
       - {series: 'keyhole_problems{job="a", instance="m1", kind="late_open"}', values: "1x120"}
       - {series: 'keyhole_problems{job="a", instance="m1", kind="same_name"}', values: "1x120"}
       - {series: 'keyhole_problems{job="a", instance="m1", kind="stale_token"}', values: "1x120"}
+      - {series: 'keyhole_problems{job="a", instance="m1", kind="open_login"}', values: "1x120"}
       - {series: 'keyhole_problems{job="a", instance="m1", kind="operator_expired"}', values: "1x120"}
       - {series: 'keyhole_problems{job="a", instance="m1", kind="rollout"}', values: "1x120"}
       - {series: 'keyhole_problems{job="a", instance="m1", kind="refused"}', values: "1x120"}
@@ -131,6 +132,7 @@ tests:
           - {labels: '{alertname="KeyholeLateOpen"}', value: 1}
           - {labels: '{alertname="KeyholeNodesShareAName"}', value: 1}
           - {labels: '{alertname="KeyholeStaleToken"}', value: 1}
+          - {labels: '{alertname="KeyholeOpenLogin"}', value: 1}
           - {labels: '{alertname="KeyholeOperatorExpired"}', value: 1}
           - {labels: '{alertname="KeyholeRolloutSlow"}', value: 1}
           - {labels: '{alertname="KeyholeStartsRefused"}', value: 1}

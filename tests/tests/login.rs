@@ -309,6 +309,11 @@ fn an_untrusted_issuer_and_a_retiring_ca_are_reported() {
         cluster.ok(["operator", "rm", "deploy"]);
     }
 
+    let wide = "wide --audience a --claim ref=main --issuer ISSUER --issuer-ca id.crt";
+    assert!(team.create(wide).contains("any repository"));
+    assert_says(&cluster.keyhole(["status", "--check"]), 0, "OPEN LOGIN");
+    cluster.ok(["operator", "rm", "wide"]);
+
     team.bind(DEPLOY);
     let token = team.token(json!({}), json!({}));
     assert_says(&team.log_in_job(&token), 0, "as deploy");

@@ -5,7 +5,7 @@
 
 use keyhole_domain::{NodeId, OperatorName, min_level};
 use keyhole_proto::v1;
-use keyhole_state::login::PERSON_SESSION;
+use keyhole_state::login::{ANY_REPOSITORY, PERSON_SESSION};
 use keyhole_state::{Cluster, Command, Operator, Rejection, Scope, State};
 use keyhole_wire::tls::Role;
 use keyhole_wire::tls::certificate::{csr_public_key, public_key_digest};
@@ -64,7 +64,10 @@ pub(super) async fn create(
             .fresh_keys(&rule.settings)
             .await
             .err()
-            .map(|error| format!("{error}; nobody can log in until that is fixed"));
+            .map(|error| format!("{error}; nobody can log in until that is fixed"))
+            .into_iter()
+            .chain(rule.admits_any_repository().then(|| ANY_REPOSITORY.to_owned()))
+            .reduce(|first, second| format!("{first}. Also, {second}"));
     }
     if !operator.has_key() {
         if operator.pods.is_some() && manager.kubernetes.is_none() {

@@ -2,7 +2,7 @@
 //!
 //! Invariant: a refusal describes the token, and never the rule's claims.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
 use keyhole_domain::LoginSubject;
@@ -16,6 +16,39 @@ const MAX_LIST_LEN: usize = 32;
 const MAX_CA_BYTES: usize = 32 << 10;
 /// Every token of the issuer can meet these claims.
 const UNSPECIFIC_CLAIMS: [&str; 4] = ["iss", "aud", "azp", "email_verified"];
+/// Any repository can give these claims of GitHub and GitLab the same values.
+const REPOSITORY_CHOICES: [&str; 21] = [
+    "base_ref",
+    "ci_config_sha",
+    "deployment_tier",
+    "environment",
+    "environment_action",
+    "environment_protected",
+    "event_name",
+    "head_ref",
+    "pipeline_source",
+    "project_visibility",
+    "ref",
+    "ref_path",
+    "ref_protected",
+    "ref_type",
+    "repository_visibility",
+    "run_attempt",
+    "runner_environment",
+    "sha",
+    "user_access_level",
+    "workflow",
+    "workflow_sha",
+];
+/// Anybody can create a repository there.
+const PUBLIC_ISSUERS: [&str; 2] =
+    ["https://token.actions.githubusercontent.com", "https://gitlab.com"];
+/// These claims are never lists.
+const SINGLE_CLAIMS: [&str; 7] =
+    ["email", "preferred_username", "project_id", "ref", "repository", "repository_id", "sub"];
+
+pub const ANY_REPOSITORY: &str = "any repository at this issuer can meet these claims; add a --claim for its \
+    id, such as repository_id=42 on GitHub or project_id=42 on GitLab";
 
 /// What the CLI needs to get an ID token. All of it is public.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
@@ -62,6 +95,10 @@ pub enum LoginRefusal {
     #[error("the token is not for the audience {0}")]
     Audience(String),
     #[error(
+        "the token was issued to another client; if that one may log in, require it with --claim azp=CLIENT"
+    )]
+    Client,
+    #[error(
         "the token has expired or is older than 10 minutes; get a new one, or check the clocks"
     )]
     TooOld,
@@ -100,6 +137,30 @@ impl TokenClaims {
 }
 
 impl LoginRule {
+    pub fn admits_any_repository(&self) -> bool {
+        let mut names = self.claims.iter().map(|claim| claim.name.as_str());
+        names.all(|name| UNSPECIFIC_CLAIMS.contains(&name) || REPOSITORY_CHOICES.contains(&name))
+    }
+
+    pub fn has_public_issuer(&self) -> bool {
+        PUBLIC_ISSUERS.contains(&self.settings.issuer.trim_end_matches('/'))
+    }
+
+    fn values(&self, name: &str) -> BTreeSet<&str> {
+        let claims = self.claims.iter().filter(|claim| claim.name == name);
+        claims.map(|claim| claim.value.as_str()).collect()
+    }
+
+    /// Zitadel lists all clients of a project as audiences, and names the real one in `azp`. A client
+    /// that is no audience itself has asked for this cluster, as a service account of Keycloak does.
+    fn is_for_other_client(&self, token: &TokenClaims) -> bool {
+        let LoginSettings { audience, client_id, .. } = &self.settings;
+        token.text("azp").is_some_and(|client| {
+            let is_own = client == audience || Some(client) == client_id.as_deref();
+            token.has("aud", client) && !is_own && !self.values("azp").contains(client)
+        })
+    }
+
     /// Checks a new rule.
     pub fn validate(&self) -> Result<(), &'static str> {
         let LoginSettings { issuer, audience, client_id, client_secret, scopes, issuer_ca } =
@@ -112,6 +173,15 @@ impl LoginRule {
             return Err(
                 "every user of this issuer could log in; add a --claim such as groups=ops or \
                  repository_id=42",
+            );
+        }
+        if self.admits_any_repository() && self.has_public_issuer() {
+            return Err(ANY_REPOSITORY);
+        }
+        if SINGLE_CLAIMS.iter().any(|name| self.values(name).len() > 1) {
+            return Err(
+                "a token has to meet every --claim, so two values of this one admit nobody; create \
+                 one operator for each person, repository or branch",
             );
         }
         let claims = self.claims.iter().flat_map(|claim| [&claim.name, &claim.value]);
@@ -143,6 +213,9 @@ impl LoginRule {
         }
         if !token.has("aud", audience) {
             return Err(LoginRefusal::Audience(audience.clone()));
+        }
+        if self.is_for_other_client(token) {
+            return Err(LoginRefusal::Client);
         }
         if now_secs > token.expires_at.saturating_add(CLOCK_SKEW_SECS)
             || now_secs > token.issued_at.saturating_add(MAX_TOKEN_AGE_SECS)
@@ -210,7 +283,15 @@ mod tests {
     #[test]
     fn claims_match_exactly() {
         let admits = |changes| rule("groups", "ops").admit(&token(changes), "key", NOW).is_ok();
-        for changes in ["", "groups=ops", "aud=other,prod", "nonce=key"] {
+        for changes in [
+            "",
+            "groups=ops",
+            "aud=other,prod",
+            "nonce=key",
+            "aud=staging,prod azp=prod",
+            "aud=account,prod azp=ci",
+            "azp=android",
+        ] {
             assert!(admits(changes), "{changes}");
         }
         for changes in [
@@ -218,6 +299,7 @@ mod tests {
             "groups=devops",
             "groups=*",
             "aud=staging",
+            "aud=staging,prod azp=staging",
             "aud=Prod",
             "iss=https://id/",
             "iss=https://id,x",
@@ -226,6 +308,23 @@ mod tests {
             "sub=",
         ] {
             assert!(!admits(changes), "{changes}");
+        }
+    }
+
+    #[test]
+    fn a_public_issuer_needs_a_claim_that_others_cannot_meet() {
+        for (issuer, name, value, is_valid) in [
+            ("https://gitlab.com", "ref_protected", "true", false),
+            ("https://gitlab.com", "groups_direct", "ops", true),
+            ("https://token.actions.githubusercontent.com", "environment", "prod", false),
+            ("https://token.actions.githubusercontent.com", "sub", "repo:a/b:pull_request", true),
+            ("https://token.actions.githubusercontent.com/company", "environment", "prod", true),
+            ("https://id", "ref", "other", false),
+        ] {
+            let mut rule = rule("ref", "main");
+            rule.settings.issuer = issuer.into();
+            rule.claims.push(RequiredClaim { name: name.into(), value: value.into() });
+            assert_eq!(rule.validate().is_ok(), is_valid, "{rule:?}");
         }
     }
 

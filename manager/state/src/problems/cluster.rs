@@ -42,6 +42,7 @@ impl Collector<'_> {
         self.check_certificates(facts);
         self.check_operators();
         self.check_logins(cluster);
+        self.check_login_rules();
         self.check_backup(cluster);
         self.check_manager_token(cluster);
         self.check_group_tokens(cluster);
@@ -191,6 +192,26 @@ impl Collector<'_> {
                 problem.explains = self.work_of(operator);
             }
             self.add(problem);
+        }
+    }
+
+    fn check_login_rules(&mut self) {
+        for Operator { name, login, .. } in self.visible.state.operators().values() {
+            let Some(rule) = login.as_ref().filter(|rule| rule.admits_any_repository()) else {
+                continue;
+            };
+            let kind = if rule.has_public_issuer() {
+                ProblemKind::OpenLogin
+            } else {
+                ProblemKind::WideLogin
+            };
+            let text = format!(
+                "any repository at {} can log in as this operator; give 'keyhole operator update' its \
+                 claims and one for the repository's id; to see them",
+                rule.settings.issuer
+            );
+            let command = format!("keyhole operator inspect --pretty {name}");
+            self.add(Problem::new(kind, name.as_str(), text, command));
         }
     }
 

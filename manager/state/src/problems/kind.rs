@@ -93,6 +93,8 @@ kinds! {
     SameName "same_name" "SAME NAME" Warning;
     /// A token that may be in a machine template has been replaced.
     StaleToken "stale_token" "STALE TOKEN" Warning;
+    /// Any repository of a public platform can log in as an operator.
+    OpenLogin "open_login" "OPEN LOGIN" Warning;
     /// A process has tried to open a file outside its window.
     LateOpen "late_open" "LATE OPEN" Warning;
     /// A task was refused its start.
@@ -138,6 +140,8 @@ kinds! {
     NodeLeaving "node_leaving" "AWAY" Note;
     /// A node has joined under the name of a forcibly removed one.
     Rejoined "rejoined" "REJOINED" Note;
+    /// Any repository of another issuer can log in as an operator.
+    WideLogin "wide_login" "OPEN LOGIN" Note;
     /// A restore has turned autolock off.
     KeyFile "key_file" "KEY FILE" Note;
     /// A packaged manager or rotator runs as root.
