@@ -184,11 +184,19 @@ fn people_share_an_operator_and_the_audit_log_tells_them_apart() {
     // As with Google, this client needs a secret.
     team.bind("ops --audience desktop --public-client-secret public --claim groups=ops");
     assert_says(&team.keyhole("bob", "secret ls"), 1, "removed");
-    team.log_in_person(&mut browser, "ann", "ops --port 0");
+    let said = team.log_in_person(&mut browser, "ann", "ops");
+    assert!(said.contains("with your browser"), "--port is remembered: {said}");
     assert_says(&team.keyhole("ann", "secret history of-bob"), 0, "bob@example.com as ops");
     let query = |line: &str| cluster.ok(line.split(' '));
     assert_eq!(query("audit exposed --operator bob@example.com --format {{.Secret}}"), "of-bob\n");
     assert_eq!(query("audit changes --actor ann --format {{.Actor}}"), "ann@example.com as ops\n");
+
+    team.bind("unknown --audience nobody --claim groups=ops");
+    assert_says(
+        &run(team.login("bob", "unknown"), b""),
+        1,
+        "invalid_client: client authentication failed",
+    );
 
     team.bind("few --audience keyhole-prod --scope email --claim groups=ops");
     let said = team.log_in_person(&mut browser, "ann", "few --port 0");
@@ -323,5 +331,8 @@ fn an_untrusted_issuer_and_a_retiring_ca_are_reported() {
     assert_says(&cluster.keyhole(["status", "--check"]), 1, "deploy");
     fs::write(team.dir.join("ca.crt"), cluster.ok(["cluster", "ca"])).unwrap();
     assert!(!team.log_in_job(&token).stderr.contains("warning"));
+    // Another pipeline may still have the old file.
+    assert_says(&cluster.keyhole(["status", "--check"]), 1, "deploy");
+    cluster.ok(["operator", "update", "deploy"]);
     cluster.ok(["status", "--check"]);
 }

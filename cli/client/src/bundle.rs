@@ -62,6 +62,9 @@ pub struct CredentialBundle {
     /// Who has logged in. `None` in a key file.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub subject: Option<String>,
+    /// The `--port` of a login, which the next one uses again.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub login_port: Option<u16>,
     certificate: String,
     ca: String,
     key: String,
@@ -89,6 +92,7 @@ impl CredentialBundle {
             managers: response.managers.clone(),
             managers_given: false,
             subject: response.subject.clone(),
+            login_port: None,
             certificate: response.chain.iter().map(|der| encode("CERTIFICATE", der)).collect(),
             ca: response.roots.iter().map(|der| encode("CERTIFICATE", der)).collect(),
             key: encode("PRIVATE KEY", key.as_slice()),

@@ -62,11 +62,12 @@ impl LoginArgs {
     }
 
     async fn log_in(
-        self,
+        mut self,
         global: &GlobalOptions,
         context: &LoginContext,
         console: &mut Console,
     ) -> Result<(), Failure> {
+        self.flow.port = self.flow.port.or_else(|| context.known()?.login_port);
         let target = LoginTarget::new(global, context.known(), self.managers)?;
         let settings = target
             .call(async |mut manager| {
@@ -106,6 +107,7 @@ impl LoginArgs {
 
         let mut bundle = CredentialBundle::new(&issued, &key);
         let not_after = bundle.identity().map_err(Failure::new)?.subject().not_after;
+        bundle.login_port = self.flow.port;
         target.keep_gateway(&mut bundle);
         context.save(&bundle, console)?;
         if let Some(warning) = &issued.warning {

@@ -108,18 +108,18 @@ async fn record_trusted_ca(
     request: &v1::ExchangeTokenRequest,
 ) -> Result<Option<String>, Status> {
     let seen_at = clock::now();
-    let (is_behind, was_behind, ca_number) = manager.view_cluster(by, |state, cluster| {
+    let (is_behind, is_news, ca_number) = manager.view_cluster(by, |state, cluster| {
         let current = key_id(&cluster.ca_certificate);
         let is_behind = !request.is_interactive
             && cluster.former_ca_deadline().is_some()
             && request.trusted_cas.iter().all(|trusted| *trusted != current);
         Ok((
             is_behind,
-            state.needs_current_ca(operator, seen_at),
+            state.is_news_about_ca(operator, is_behind, seen_at),
             cluster.ca_number.saturating_sub(1),
         ))
     })?;
-    if is_behind != was_behind {
+    if is_news {
         let copy = is_behind.then_some(CredentialCopy { not_after: 0, ca_number, seen_at });
         operator_copies::record(manager, operator.id, copy).await;
     }

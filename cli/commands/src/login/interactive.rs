@@ -34,9 +34,9 @@ pub(super) struct FlowOptions {
     /// Log in on another device [default: if this machine has no browser]
     #[arg(long)]
     device: bool,
-    /// Port on 127.0.0.1 for the browser's redirect [default: any free port]
+    /// Port on 127.0.0.1 for the browser's redirect [default: that of the last login, or any]
     #[arg(long, conflicts_with = "device")]
-    port: Option<u16>,
+    pub(super) port: Option<u16>,
 }
 
 struct Flow<'a> {
@@ -49,7 +49,7 @@ struct Flow<'a> {
 #[derive(Deserialize)]
 #[serde(untagged)]
 enum Answer<T> {
-    Refused { error: String },
+    Refused { error: String, error_description: Option<String> },
     Granted(T),
 }
 
@@ -121,7 +121,7 @@ impl Flow<'_> {
                 ("redirect_uri", &callback.url),
                 ("state", &state),
                 ("nonce", self.nonce),
-                ("code_challenge", &URL_SAFE_NO_PAD.encode(Sha256::digest(&verifier))),
+                ("code_challenge", &challenge(&verifier)),
                 ("code_challenge_method", "S256"),
             ],
         );
@@ -138,7 +138,10 @@ impl Flow<'_> {
 
         let fields = callback.redirects.recv().await.ok_or("the local server has stopped")?;
         let Some(code) = fields.get("code") else {
-            return Err(refusal(fields.get("error").map_or("no reason", String::as_str)));
+            return Err(refusal(
+                fields.get("error").map_or("no reason", String::as_str),
+                fields.get("error_description"),
+            ));
         };
         let form = [
             ("grant_type", "authorization_code"),
@@ -156,8 +159,17 @@ impl Flow<'_> {
             .device_authorization_endpoint
             .as_deref()
             .ok_or_else(|| format!("it has no device flow; {advice}"))?;
-        let answer =
-            self.post(endpoint, &[("scope", &self.scope()), ("nonce", self.nonce)]).await?;
+        let (scope, verifier) = (self.scope(), random_text()?);
+        let request = [("scope", scope.as_str()), ("nonce", self.nonce)];
+        let mut form = vec![("grant_type", "urn:ietf:params:oauth:grant-type:device_code")];
+        let mut answer = self.post(endpoint, &request).await?;
+        // PKCE is no part of this flow, so a provider may refuse it. But Keycloak can demand it.
+        if matches!(&answer, Answer::Refused { error, .. } if error == "invalid_request") {
+            let pkce =
+                [("code_challenge", &*challenge(&verifier)), ("code_challenge_method", "S256")];
+            answer = self.post(endpoint, &[request, pkce].concat()).await?;
+            form.push(("code_verifier", &verifier));
+        }
         let codes: DeviceCodes = answer.granted().map_err(|error| {
             format!(
                 "{error}; check that the operator's client id, by default its audience, may use \
@@ -170,17 +182,14 @@ impl Flow<'_> {
             printable(&codes.user_code)
         ));
 
-        let form = [
-            ("grant_type", "urn:ietf:params:oauth:grant-type:device_code"),
-            ("device_code", &codes.device_code),
-        ];
+        form.push(("device_code", &codes.device_code));
         let mut interval =
             codes.interval.map_or(POLL_INTERVAL, |secs| Duration::from_secs(secs.max(1).into()));
         loop {
             sleep(interval).await;
             match self.request_token(&form).await? {
-                Answer::Refused { error } if error == "authorization_pending" => {}
-                Answer::Refused { error } if error == "slow_down" => interval += POLL_INTERVAL,
+                Answer::Refused { error, .. } if error == "authorization_pending" => {}
+                Answer::Refused { error, .. } if error == "slow_down" => interval += POLL_INTERVAL,
                 answer => return Ok(answer.granted()?.id_token),
             }
         }
@@ -223,13 +232,21 @@ impl<T> Answer<T> {
     fn granted(self) -> Result<T, BoxError> {
         match self {
             Self::Granted(value) => Ok(value),
-            Self::Refused { error } => Err(refusal(&error)),
+            Self::Refused { error, error_description } => {
+                Err(refusal(&error, error_description.as_ref()))
+            }
         }
     }
 }
 
-fn refusal(code: &str) -> BoxError {
-    format!("it has refused the login ({:.60})", printable(code)).into()
+fn refusal(code: &str, description: Option<&String>) -> BoxError {
+    let description = description.map(|text| format!(": {:.500}", printable(text)));
+    format!("it has refused the login ({:.60}{})", printable(code), description.unwrap_or_default())
+        .into()
+}
+
+fn challenge(verifier: &str) -> String {
+    URL_SAFE_NO_PAD.encode(Sha256::digest(verifier))
 }
 
 /// The program that opens an address. `None` on a machine without a display.

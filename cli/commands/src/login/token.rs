@@ -53,8 +53,13 @@ impl IdToken {
             return failure;
         };
         claims.retain(|name, _| !PROTOCOL_CLAIMS.contains(&name.as_str()));
-        failure
-            .with_details(claims.iter().map(|(name, value)| printable(&format!("{name}={value}"))))
+        let mut lines = Vec::from_iter(
+            claims.iter().map(|(name, value)| printable(&format!("{name}={value}"))),
+        );
+        if claims.get("email_verified").is_some_and(|value| value == false || value == "false") {
+            lines.push("the provider has not verified this email, so it meets no claim".to_owned());
+        }
+        failure.with_details(lines)
     }
 
     fn claims(&self) -> Option<Map<String, Value>> {

@@ -12,6 +12,8 @@ use crate::{Outcome, Rejection, RowKey, State};
 const COPY_TIMEOUT: Duration = Duration::from_hours(30 * 24);
 /// The same copy is recorded again only after this time.
 const RECORD_INTERVAL: Duration = Duration::from_hours(24);
+/// Pipelines share an operator, and some run only once a week.
+const PIPELINE_TIMEOUT: Duration = Duration::from_hours(8 * 24);
 
 /// Credentials that a caller has presented.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -62,6 +64,18 @@ impl State {
             cluster.uncertified_operators.contains(&operator.id)
                 && (has_old_copy || operator.renewed_for_ca != Some(cluster.ca_number))
         })
+    }
+
+    /// Whether a login has to be recorded. `is_behind` says that it trusts only a previous root CA.
+    pub fn is_news_about_ca(&self, operator: &Operator, is_behind: bool, now: Timestamp) -> bool {
+        let was_behind = self.needs_current_ca(operator, now);
+        let is_older =
+            |limit| operator.older_copy.is_none_or(|copy| now.since(copy.seen_at) >= limit);
+        if is_behind {
+            !was_behind || is_older(RECORD_INTERVAL)
+        } else {
+            was_behind && is_older(PIPELINE_TIMEOUT)
+        }
     }
 
     pub(crate) fn note_older_copy(

@@ -223,8 +223,9 @@ impl Collector<'_> {
         };
         for operator in state.operators().values() {
             if operator.login.is_some() && state.needs_current_ca(operator, self.facts.now) {
-                let detail = "its last login trusted only the previous root CA; people get the new one at \
-                     their next login, and pipelines need the output of";
+                let detail = "a recent login trusted only the previous root CA; this clears 8 days after \
+                     the last such login, or with 'keyhole operator update'; people get the new CA at \
+                     their next login, and every pipeline needs the output of";
                 self.add(self.expiry_problem(
                     "operator",
                     operator.name.as_str(),
