@@ -59,6 +59,7 @@ const server = https.createServer(tls, (request, response) => {
   }
   if (url.pathname.startsWith('/moved')) return response.writeHead(302, {location: url.pathname.slice(6)}).end();
   if (url.pathname.startsWith('/refusing')) return response.writeHead(403).end();
+  if (url.pathname == '/keyhole-client') return fs.createReadStream('/tmp/test/keyhole-client').pipe(response);
   if (url.pathname.startsWith('/huge')) return response.end(' '.repeat(1 << 20));
   providers[url.origin] ??= new Provider(url.origin, settings).callback();
   providers[url.origin](request, response);

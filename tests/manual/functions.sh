@@ -21,7 +21,7 @@ engine() {
     docker import image.tar busybox
 }
 # The identity provider has these names on the test's own network. It prints its certificate.
-issuers='id.example.com gitlab.example.com token.actions.githubusercontent.com'
+issuers='id.example.com gitlab.example.com files.example.com token.actions.githubusercontent.com'
 start_provider() {
     openssl req -x509 -newkey ec -pkeyopt ec_paramgen_curve:P-256 -nodes -subj /CN=id -keyout id.key -out id.crt \
         -addext basicConstraints=CA:FALSE -addext "subjectAltName=DNS:${issuers// /,DNS:}" 2>/dev/null

@@ -86,6 +86,7 @@ impl Machines {
                 "/usr/local/lib/keyhole-tests",
                 concat!(env!("CARGO_MANIFEST_DIR"), "/login"),
             ])
+            .arg(crate::binary::client_binary())
             .arg(machine.dir());
             assert!(copy.status().expect("any Linux has it").success());
         }
