@@ -73,6 +73,7 @@ def says(cluster: Cluster, command: str, expected: str) -> bool:
     output = cluster.run(command)
     pattern = ".*".join(map(re.escape, expected.split("...")))
     assert re.fullmatch(pattern, output, re.DOTALL), f"the page says {expected!r}, and the command {output!r}"
+    assert output.count("keyhole: warning") == expected.count("keyhole: warning"), f"the page hides one: {output!r}"
     return True
 
 

@@ -91,6 +91,17 @@ impl Block {
 }
 
 impl Step {
+    /// The warnings in this output for which the document has no line.
+    pub fn hidden_warnings<'a>(&self, actual: &'a str) -> Vec<&'a str> {
+        let is_shown = |warning: &str| {
+            let mut lines = self.output.iter().filter(|line| line.contains(WARNING));
+            lines.any(|line| {
+                Self { output: vec![line.clone()], ..self.clone() }.matches_output(warning)
+            })
+        };
+        actual.lines().filter(|line| line.contains(WARNING) && !is_shown(line)).collect()
+    }
+
     /// Whether this output matches what the document shows.
     pub fn matches_output(&self, actual: &str) -> bool {
         let mut pattern = String::from(r"\A\s*");
@@ -107,6 +118,8 @@ impl Step {
         pattern.is_match(&format!("{}\n", actual.trim_end()))
     }
 }
+
+const WARNING: &str = "keyhole: warning: ";
 
 /// The machine of a prompt without a name.
 pub const HOST_NAME: &str = "node-1";

@@ -43,7 +43,12 @@ fn runs_elsewhere(block: &Block) -> bool {
 
 enum Action {
     Type(Step),
-    Save { file: String, text: String },
+    /// A command of the scene, whose output no reader sees.
+    Prepare(Step),
+    Save {
+        file: String,
+        text: String,
+    },
 }
 
 /// The commands of a scene, each with the line of the page before which it runs.
@@ -64,7 +69,7 @@ fn scene(name: &str, page: &str) -> Vec<(usize, Action)> {
             if step.output.is_empty() {
                 step.output.push("...".to_owned());
             }
-            actions.push((line, Action::Type(step)));
+            actions.push((line, Action::Prepare(step)));
         }
     }
     actions
@@ -84,18 +89,28 @@ fn check(name: &str) {
     actions.sort_by_key(|(line, _)| *line);
     let mut machines = Machines::default();
     let mut host = HOST_NAME.to_owned();
+    let mut hidden = Vec::new();
     for (line, action) in actions {
         match action {
             Action::Save { file, text } => machines.append(&host, &file, &text),
-            Action::Type(step) => {
-                type_step(&mut machines, &step, &format!("{name}:{line}"));
-                host = step.host;
+            Action::Type(ref step) | Action::Prepare(ref step) => {
+                let location = format!("{name}:{line}");
+                let said = type_step(&mut machines, step, &location);
+                if let Action::Type(_) = action {
+                    hidden.extend(
+                        step.hidden_warnings(&said)
+                            .iter()
+                            .map(|text| format!("{location}: {text}")),
+                    );
+                }
+                host.clone_from(&step.host);
             }
         }
     }
+    assert!(hidden.is_empty(), "the page hides these warnings:\n{}", hidden.join("\n"));
 }
 
-fn type_step(machines: &mut Machines, step: &Step, location: &str) {
+fn type_step(machines: &mut Machines, step: &Step, location: &str) -> String {
     let Step { host, command, output, .. } = step;
     let looks =
         Regex::new(READ_ONLY_COMMANDS).unwrap().is_match(command) && !command.contains("--wait");
@@ -108,7 +123,8 @@ fn type_step(machines: &mut Machines, step: &Step, location: &str) {
         if step.matches_output(&finished.stdout)
             && (finished.code == 0 || output.iter().any(is_error))
         {
-            return println!("{:5.1} s {host}# {command}", start.elapsed().as_secs_f32());
+            println!("{:5.1} s {host}# {command}", start.elapsed().as_secs_f32());
+            return finished.stdout;
         }
         if !looks || start.elapsed() > Duration::from_secs(30) {
             let expected = output.join("\n");
