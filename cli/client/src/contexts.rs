@@ -38,6 +38,7 @@ const MANAGERS_FILE: &str = "managers";
 const CURRENT_FILE: &str = ".current";
 
 /// The stored contexts, and the one that this command selects.
+#[derive(Clone)]
 pub struct ContextStore {
     dir: PathBuf,
     /// Whether the user has chosen `dir`, so that it also gets the logins of jobs.
@@ -76,6 +77,16 @@ impl ContextStore {
     /// The context that this command uses. `None` if the command uses the socket on this machine,
     /// or if `--host` names a manager for which there is no login.
     pub fn selected_context(global: &GlobalOptions) -> Result<Option<Context>, Failure> {
+        let context = Self::requested_context(global)?;
+        if global.is_manager_inherited
+            && let Ok(contexts) = Self::open(global)
+        {
+            contexts.check_inherited(context.as_ref())?;
+        }
+        Ok(context)
+    }
+
+    fn requested_context(global: &GlobalOptions) -> Result<Option<Context>, Failure> {
         if global.host.is_some() {
             return Ok(Self::login_at_host(global));
         }
@@ -138,6 +149,15 @@ impl ContextStore {
         }
     }
 
+    /// Deselects a removed context. A job keeps its choice, or it would go on through a manager's socket.
+    pub fn deselect(&self, name: &str) -> Result<(), Failure> {
+        let users = Self { job_dir: None, ..self.clone() };
+        if users.current()? == name && !self.dir.join(name).exists() {
+            users.set_current(DEFAULT)?;
+        }
+        Ok(())
+    }
+
     /// Makes a context the current one.
     pub fn set_current(&self, name: &str) -> Result<(), Failure> {
         if name != DEFAULT {
@@ -191,7 +211,7 @@ impl ContextStore {
         if !path.exists() {
             if dir.parent() == self.job_dir.as_deref() {
                 return Err(Failure::new(format!(
-                    "this job's login for context {name} has failed; repeat 'keyhole login', or \
+                    "this job's login for context {name} has failed or was removed; repeat 'keyhole login', or \
                      choose other credentials with --context"
                 )));
             }
@@ -262,6 +282,15 @@ impl ContextStore {
     /// name.
     pub fn remove(&self, name: &str) -> Result<(), Failure> {
         let dir = self.context_dir(name)?;
+        // The directory goes on hiding a key file of this name, also from a second removal.
+        if dir.parent() == self.job_dir.as_deref() {
+            return match fs::remove_file(dir.join(CREDENTIALS_FILE)) {
+                Err(error) if error.kind() != io::ErrorKind::NotFound => {
+                    Err(self.io_failure("remove", name, &error))
+                }
+                _ => Ok(()),
+            };
+        }
         // Do not delete a directory that is not a context.
         if !dir.join(CREDENTIALS_FILE).exists() {
             return Err(Failure::new(format!("context {name} not found")).about(name));

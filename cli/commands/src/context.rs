@@ -361,10 +361,7 @@ impl ContextRmArgs {
                 contexts.remove(name)
             };
             match removed {
-                Ok(()) if *name == current => {
-                    contexts.set_current(DEFAULT).and(console.line(name))?
-                }
-                Ok(()) => console.line(name)?,
+                Ok(()) => contexts.deselect(name).and(console.line(name))?,
                 Err(failure) => {
                     console.report(&failure.about(name), 1);
                     outcome = Err(Failure::reported());

@@ -103,6 +103,16 @@ fn a_refused_job_gets_no_other_credentials() {
         assert_says(&refused.keyhole("secret ls"), 1, "login for context");
     }
     assert_says(&job("CI_JOB_ID=2").keyhole("--context key secret ls"), 0, "");
+    for inherited in ["KEYHOLE_CONTEXT=key", "KEYHOLE_HOST=unix:///manager.sock"] {
+        let output = job(&format!("CI_JOB_ID=2 {inherited}")).keyhole("secret ls");
+        assert_says(&output, 1, "selects other credentials");
+    }
+    log_in_together(&[job("CI_JOB_ID=6"), shared(7)], "--context key");
+    for _ in 0..2 {
+        assert_says(&job("CI_JOB_ID=6").keyhole("context rm -f key"), 0, "key");
+        assert_says(&job("CI_JOB_ID=6").keyhole("secret ls"), 1, "was removed");
+    }
+    assert_eq!(shared(5).keyhole("context show").stdout, "deploy\n");
     assert_says(&shared(5).keyhole("secret ls"), 0, "");
     assert_eq!(shell.keyhole("context show").stdout, "key\n");
 }

@@ -36,6 +36,22 @@ impl ContextStore {
         Ok(Some(dir))
     }
 
+    /// Refuses other credentials than the job's, if only the runner's settings have selected them.
+    pub(super) fn check_inherited(&self, selected: Option<&Context>) -> Result<(), Failure> {
+        let Some(job) = self.job()? else { return Ok(()) };
+        let own = self.current()?;
+        let is_own_login = selected.is_some_and(|context| {
+            context.bundle.subject.is_some() && (self.is_shared || context.dir.starts_with(job))
+        });
+        if is_own_login || self.selected_name()? == own {
+            return Ok(());
+        }
+        Err(Failure::new(format!(
+            "this job has run 'keyhole login' for context {own}, but KEYHOLE_CONTEXT, KEYHOLE_HOST or \
+             the options file selects other credentials; unset that, or choose with --context or --host"
+        )))
+    }
+
     /// Selects the context for the rest of the job, whatever becomes of the login.
     pub fn begin_login(&self, name: &str) -> Result<(), Failure> {
         let Some(job) = &self.job_dir else { return validate_name(name) };

@@ -63,6 +63,9 @@ pub struct GlobalOptions {
         default_value = "text"
     )]
     pub output: OutputFormat,
+    /// Whether a variable or the options file has chosen the host or the context.
+    #[arg(skip)]
+    pub is_manager_inherited: bool,
 }
 
 /// Last line in the help of every command.
@@ -98,7 +101,11 @@ impl GlobalOptions {
                 self.host = None;
                 Ok(())
             }
-            _ => Ok(()),
+            (true, false) => Ok(()),
+            (false, false) => {
+                self.is_manager_inherited = self.host.is_some() || self.context.is_some();
+                Ok(())
+            }
         }
     }
 }

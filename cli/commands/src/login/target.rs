@@ -36,8 +36,9 @@ impl LoginContext {
             (None, Some(current)) if current.bundle.operator == operator => current.name.clone(),
             _ => operator.to_owned(),
         };
-        let should_select = contexts.is_in_job()
-            || (!has_manager() && (global.context.is_none() || current.is_none()));
+        // This is about later shells and jobs. `begin_login` selects it for this job.
+        let should_select = (contexts.is_in_job() || !has_manager())
+            && (global.context.is_none() || current.is_none());
         let known = contexts.previous_login(&name).or(current);
         contexts.begin_login(&name)?;
         contexts.check_login(&name, None)?;

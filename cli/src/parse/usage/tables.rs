@@ -41,11 +41,6 @@ pub(super) const COMMANDS: &[Row] = &[
     (&["keyhole"], &["kv list"], "use 'keyhole secret ls'"),
     (&["keyhole"], &["kv delete", "kv destroy"], "use 'keyhole secret rm NAME'"),
     (&["keyhole"], &["kv"], "use 'keyhole secret'"),
-    (
-        &["keyhole operator"],
-        &["update"],
-        "an operator cannot change; use 'keyhole operator rm NAME', and create it again",
-    ),
     (&["keyhole"], &["version"], "use 'keyhole --version'"),
     (&["keyhole"], &["rollout undo"], "use 'keyhole secret rollback NAME'"),
     (
