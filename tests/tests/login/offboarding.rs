@@ -36,6 +36,11 @@ fn an_update_ends_all_sessions_and_keeps_what_it_does_not_name() {
     let (client, dir) = (client_binary(), team.dir.display());
     let remove = format!("{} --context-dir {dir}/admin -c prod operator rm ops", client.display());
     assert_says(&at_terminal(&remove, &[], "n\n"), 1, "keyhole operator update ops");
+    assert_says(
+        &team.keyhole("admin", "operator update ops --claim groups=typo"),
+        1,
+        "add --force",
+    );
     assert_says(&team.keyhole("admin", "operator update ops"), 0, "have ended");
     assert_says(&team.keyhole("leaver", "secret ls"), 1, "log in again");
     log_in(&team, "admin", json!({"groups": ["sre"]}));

@@ -11,7 +11,7 @@ use keyhole_terminal::console::Console;
 use keyhole_terminal::failure::Failure;
 use keyhole_terminal::prompt::confirm;
 
-use super::issuer::IssuerOptions;
+use super::issuer::{self, IssuerOptions};
 use super::{Role, create_without_key};
 
 /// Arguments of `keyhole operator update`.
@@ -30,7 +30,7 @@ pub struct OperatorUpdateArgs {
     /// Allow only services whose names match this pattern; '*' allows all
     #[arg(long, value_name = "PATTERN")]
     services: Vec<String>,
-    /// Do not ask before changing the operator of your own login
+    /// Change the operator of your own login without a question
     #[arg(short, long)]
     force: bool,
     #[command(flatten)]
@@ -64,11 +64,16 @@ impl OperatorUpdateArgs {
             self.role.is_some() || !self.secrets.is_empty() || !self.services.is_empty();
         if (changes_rule || changes_rights)
             && !self.force
-            && console.is_interactive()
             && own_login(global, &[self.operator])?.is_some()
         {
             let risk = "so undoing a mistake would need another admin, or a manager's machine";
-            confirm(console, &format!("You are logged in as {name}, {risk}."))?;
+            if console.is_interactive() {
+                confirm(console, &format!("You are logged in as {name}, {risk}."))?;
+            } else {
+                return Err(Failure::new(format!(
+                    "you are logged in as {name}, {risk}; check the options, and add --force"
+                )));
+            }
         }
         let request = v1::CreateOperatorRequest {
             name: name.clone(),
@@ -81,7 +86,14 @@ impl OperatorUpdateArgs {
             replaces: Some(old.id),
             ..Default::default()
         };
+        let claims = issuer::claims(&v1::OperatorInfo {
+            login: request.login.clone(),
+            ..Default::default()
+        });
         create_without_key(&mut manager, request, console).await?;
+        if changes_rule {
+            console.note(&format!("Its claims are now: {}", claims.join(", ")));
+        }
         console.note(&format!(
             "All sessions of {name} have ended, so its users have to log in again."
         ));

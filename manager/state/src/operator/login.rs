@@ -16,9 +16,12 @@ const MAX_LIST_LEN: usize = 32;
 const MAX_CA_BYTES: usize = 32 << 10;
 /// Every token of the issuer can meet these claims.
 const UNSPECIFIC_CLAIMS: [&str; 4] = ["iss", "aud", "azp", "email_verified"];
-/// Any repository can give these claims of GitHub and GitLab the same values.
-const REPOSITORY_CHOICES: [&str; 21] = [
+/// Any repository can give these claims of GitHub, GitLab and Buildkite the same values.
+const REPOSITORY_CHOICES: [&str; 24] = [
     "base_ref",
+    "build_branch",
+    "build_source",
+    "build_tag",
     "ci_config_sha",
     "deployment_tier",
     "environment",
