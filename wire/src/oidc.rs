@@ -39,7 +39,9 @@ impl ProviderClient {
     /// Trusts only the certificates in `ca`, which are DER. Without any, it trusts those of this machine.
     pub fn new(ca: &[impl AsRef<[u8]>]) -> Result<Self, BoxError> {
         if ca.is_empty() {
-            return Self::with_system_roots();
+            let advice = "point SSL_CERT_FILE at a readable file with its CA, or give the operator \
+                          --issuer-ca";
+            return Ok(Self { advice, ..Self::with_system_roots()? });
         }
         let http = HttpClient::new(Roots::from_der(ca)?, MAX_RESPONSE_BYTES)?;
         Ok(Self { http, advice: "check the operator's --issuer-ca" })
@@ -47,7 +49,7 @@ impl ProviderClient {
 
     pub fn with_system_roots() -> Result<Self, BoxError> {
         let http = HttpClient::new(Roots::system()?, MAX_RESPONSE_BYTES)?;
-        Ok(Self { http, advice: "point SSL_CERT_FILE at its CA, or give the operator --issuer-ca" })
+        Ok(Self { http, advice: "point SSL_CERT_FILE at its CA" })
     }
 
     pub async fn discover(&self, issuer: &str) -> Result<ProviderMetadata, BoxError> {

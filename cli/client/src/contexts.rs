@@ -142,9 +142,13 @@ impl ContextStore {
         let job = self.job()?;
         match fs::read_to_string(job.unwrap_or(&self.dir).join(CURRENT_FILE)) {
             Ok(name) => Ok(name.trim().to_owned()),
-            Err(error) if error.kind() == io::ErrorKind::NotFound && job.is_none() => {
-                Ok(DEFAULT.to_owned())
-            }
+            Err(error) if error.kind() == io::ErrorKind::NotFound => match job {
+                None => Ok(DEFAULT.to_owned()),
+                Some(_) => Err(Failure::new(
+                    "this job's login has failed; repeat 'keyhole login', or choose other \
+                     credentials with --context",
+                )),
+            },
             Err(error) => Err(self.io_failure("read", CURRENT_FILE, &error)),
         }
     }

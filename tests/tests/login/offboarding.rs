@@ -33,6 +33,10 @@ fn an_update_ends_all_sessions_and_keeps_what_it_does_not_name() {
         log_in(&team, user, json!({"sub": user, "groups": ["sre"]}));
     }
 
+    let refused = team.keyhole("admin", "login ops --managers hunter2");
+    assert_says(&refused, 2, "invalid value for '--managers <HOST:PORT>'");
+    assert!(!refused.stderr.contains("hunter2"));
+
     let (client, dir) = (client_binary(), team.dir.display());
     let remove = format!("{} --context-dir {dir}/admin -c prod operator rm ops", client.display());
     assert_says(&at_terminal(&remove, &[], "n\n"), 1, "keyhole operator update ops");
@@ -67,6 +71,7 @@ fn a_query_follows_the_subject_through_its_names() {
     let exposed = query("audit exposed --operator new@example.com --format {{.Secret}}");
     assert_eq!(exposed.stdout, "a\nb\nc\n");
     assert_says(&query("audit exposed --operator 1"), 0, "ends no later than");
+    assert_says(&query("audit exposed --operator newest@example.com"), 1, "an earlier address");
     let changes = query("audit changes --actor old@example.com --format {{.Actor}}");
     assert_eq!(changes.stdout.lines().count(), 3);
 }

@@ -103,6 +103,8 @@ fn a_refused_job_gets_no_other_credentials() {
         assert_says(&refused.keyhole("secret ls"), 1, "login for context");
     }
     assert_says(&job("CI_JOB_ID=2").keyhole("--context key secret ls"), 0, "");
+    assert_says(&job("CI_JOB_ID=8").keyhole("login no/name"), 1, "name");
+    assert_says(&job("CI_JOB_ID=8").keyhole("secret ls"), 1, "login has failed");
     for inherited in ["KEYHOLE_CONTEXT=key", "KEYHOLE_HOST=unix:///manager.sock"] {
         let output = job(&format!("CI_JOB_ID=2 {inherited}")).keyhole("secret ls");
         assert_says(&output, 1, "selects other credentials");

@@ -2,6 +2,7 @@
 
 use std::process::ExitCode;
 
+use clap::error::ContextKind;
 use clap::{CommandFactory, FromArgMatches, Parser, Subcommand};
 use keyhole_client::options::global::{GlobalOptions, hide_in_subcommands};
 use keyhole_commands::{OperatorRequest, block_on};
@@ -67,11 +68,16 @@ fn run(console: &mut Console) -> Result<(), Failure> {
 
 /// Clap's other messages repeat the argument, which may be a secret's value.
 fn usage(error: clap::Error) -> Failure {
-    use clap::error::ErrorKind::{ArgumentConflict, MissingRequiredArgument};
-    match error.kind().as_str() {
-        Some(reason) if !matches!(error.kind(), ArgumentConflict | MissingRequiredArgument) => {
-            Failure::usage(format!("{reason}; add --help to see the usage"))
+    use clap::error::ErrorKind::{
+        ArgumentConflict, InvalidValue, MissingRequiredArgument, ValueValidation,
+    };
+    let reason = match (error.kind(), error.kind().as_str(), error.get(ContextKind::InvalidArg)) {
+        (ArgumentConflict | MissingRequiredArgument, ..) | (_, None, _) => error.exit(),
+        // For these errors, this is the option's name from the help.
+        (InvalidValue | ValueValidation, _, Some(option)) => {
+            format!("invalid value for '{option}'")
         }
-        _ => error.exit(),
-    }
+        (_, Some(reason), _) => reason.to_owned(),
+    };
+    Failure::usage(format!("{reason}; add --help to see the usage"))
 }

@@ -52,9 +52,15 @@ pub(super) async fn query(
         && !has_rows
     {
         let gap = answer.gaps.first().map(|gap| format!(", which has gaps ({})", gap.why));
+        let other_names = if query.actor.contains('@') {
+            ". The person may have logged in here only with an earlier address, so also try that, or \
+             their subject ('sub') at the provider"
+        } else {
+            ""
+        };
         return Err(Status::not_found(format!(
             "{unknown} not found in the cluster or in the audit log for this period{}; check the \
-             name, or go further back with --since",
+             name, or go further back with --since{other_names}",
             gap.unwrap_or_default()
         )));
     }
