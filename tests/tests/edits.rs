@@ -59,6 +59,21 @@ fn released_forms_warn_of_their_side_effects() {
 
 #[test]
 #[ignore = "needs root"]
+fn removing_a_second_file_by_the_secrets_name_warns_of_the_first() {
+    let cluster = cluster_with_grant();
+    let update = |options: &str| warnings(&cluster, &format!("service update web {options}"));
+    let before = cluster.ok(["service", "export"]);
+    assert!(update("--secret-add pw").contains("without a window"));
+    let said = update("--secret-rm pw");
+    for advised in said.split_once("file pw: keyhole").expect(&said).1.split("&& keyhole") {
+        assert_eq!(warnings(&cluster, advised), "");
+    }
+    assert_eq!(cluster.ok(["service", "export"]), before);
+    assert_eq!(update("--secret-rm pw"), "");
+}
+
+#[test]
+#[ignore = "needs root"]
 fn an_import_lists_the_variables_that_would_vanish() {
     let cluster = Cluster::start();
     let import = |options: &str, file: &str| {

@@ -81,6 +81,12 @@ pub(super) fn lines(secret: &v1::SecretDelivery, rollouts: &[v1::RolloutInfo]) -
         [&reads.unit, &reads.container, &task.pod].iter().any(|name| !name.is_empty());
     let is_only_in_children = is_resolved_by(ReadPattern::IgnoreForks);
     let mut lines = vec![format!("To update {}:", task_location(task))];
+    if task.is_revoked {
+        lines.push(format!(
+            "  first:   check that it can start without this secret, which it no longer gets; see \
+             'keyhole service ps {service}'"
+        ));
+    }
     if !was_reloaded {
         if reads.has_window && !needs_restart {
             lines.push(format!("  first:   keyhole service open-window {service}"));
@@ -100,11 +106,9 @@ pub(super) fn lines(secret: &v1::SecretDelivery, rollouts: &[v1::RolloutInfo]) -
         lines.push("  first:   a reload has not helped, so check its log for errors".to_owned());
         lines.push(format!("  then:    {}", immediate_action(task, reads, true)));
     }
-    if task.is_revoked {
-        lines.push(format!(
-            "The task no longer gets this secret; see 'keyhole service ps {service}'."
-        ));
-    } else if holds(HoldKind::Variable) || (was_reloaded && can_restart && !is_only_in_children) {
+    let needs_restarts =
+        holds(HoldKind::Variable) || (was_reloaded && can_restart && !is_only_in_children);
+    if needs_restarts && !task.is_revoked {
         lines.push(format!("  always:  keyhole service update --on-rotate restart {service}"));
     }
     if needs_restart {
@@ -227,6 +231,22 @@ mod tests {
             text.contains("systemctl restart web") && !text.contains("rotate reload"),
             "{text}"
         );
+    }
+
+    #[test]
+    fn a_task_without_the_secret_is_warned_before_a_restart() {
+        let holders = vec![v1::Holder { version: 1, pid: 5, ..Default::default() }];
+        let reads = v1::SecretReads { unit: "web.service".into(), holders, ..Default::default() };
+        let task = v1::TaskDelivery {
+            version: 2,
+            connected: true,
+            is_revoked: true,
+            reads: Some(reads),
+            ..Default::default()
+        };
+        let lines = lines(&v1::SecretDelivery { tasks: vec![task], ..Default::default() }, &[]);
+        assert!(lines[1].contains("can start without this secret"), "{lines:?}");
+        assert!(lines[2].contains("systemctl restart web"), "{lines:?}");
     }
 
     #[test]

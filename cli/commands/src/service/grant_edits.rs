@@ -119,11 +119,12 @@ fn second_file_warning(
     }
     let key = if text.contains('=') { "" } else { "source=" };
     Ok(format!(
-        "service {service} gets {source} as a second file, {}, with mode {}. To change the file \
+        "service {service} gets {source} as a second file, {}, with mode {}{}. To change the file \
          {target} instead: keyhole service rollback {service} && keyhole service update {service} \
          --secret-add {}",
         edit.target,
         edit.mode.unwrap_or(FileMode::DEFAULT),
+        if grant_window(first).is_some() { " and without a window" } else { "" },
         shell_quote(&format!("{key}{text},target={target}"))
     ))
 }

@@ -63,10 +63,11 @@ pub(super) async fn update(
         let plan = || {
             let planned = manager.read_scoped(by, |scoped| {
                 let service = scoped.find_service(&request.service, LookupIntent::Change)?;
-                Ok((service.id, args.command(scoped, service)?))
+                let warnings = args.ambiguous_removals(scoped, service);
+                Ok((service.id, args.command(scoped, service)?, warnings))
             });
-            let (id, command) = planned.map_err(to_status)?;
-            let mut warnings = preview::file_loss(manager, by, [&command], request.ask)?;
+            let (id, command, mut warnings) = planned.map_err(to_status)?;
+            warnings.extend(preview::file_loss(manager, by, [&command], request.ask)?);
             if !secret_add.is_empty() {
                 warnings.extend(preview::split_pairs(manager, by, &command, request.ask)?);
             }

@@ -165,6 +165,30 @@ impl UpdateArgs<'_> {
         Ok(Command::UpdateService { id: service.id, expected: service.index, spec, running })
     }
 
+    /// Warns of each `--secret-rm` that may have meant one file, but is also the secret of others.
+    pub fn ambiguous_removals(&self, scoped: ScopedState<'_>, service: &Service) -> Vec<String> {
+        let Service { name, spec, .. } = service;
+        let mut warnings = Vec::new();
+        for text in self.secret_rm {
+            let removed = matching_grants(scoped, spec.grants.iter(), text);
+            let is_added = |target: &str| {
+                self.secret_add.iter().any(|added| added.target.unwrap_or(added.source) == target)
+            };
+            let lost = spec.grants.iter().filter(|grant| removed.contains(&grant.id));
+            let lost = lost.map(|grant| grant.target.as_str()).filter(|target| !is_added(target));
+            let lost = Vec::from_iter(lost);
+            if lost.len() > 1 && lost.contains(&text.as_str()) {
+                warnings.push(format!(
+                    "service {name} loses all files of the secret {text}: {}. To remove only the \
+                     file {text}: keyhole service rollback {name} && keyhole service update {name} \
+                     --secret-rm ./{text}",
+                    lost.join(", ")
+                ));
+            }
+        }
+        warnings
+    }
+
     /// Returns the grants that stay in the spec, and the retained grants to revoke.
     fn remove_grants<'s>(
         &self,
