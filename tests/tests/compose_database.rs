@@ -483,6 +483,8 @@ fn the_url_keeps_its_form_unless_the_project_needs_the_other() {
     assert!(project.compose("up -d 2>&1").contains("was rotated"));
     project.wait_until_serving();
     assert!(has_query());
+    // The rotation may restart the old container before Compose replaces it, and that one crashes.
+    project.wait_for_clean_status();
 
     machine.ok("docker exec -u postgres -w /var/lib/postgresql/data shop-db-1 sh -c 'openssl req -config /dev/null \
          -x509 -newkey rsa:2048 -nodes -subj /CN=db -keyout server.key -out server.crt && echo ssl = on >> postgresql.conf'");

@@ -611,6 +611,7 @@ fn the_unit_runs_a_custom_source_with_a_secret() {
     systemd.ok("keyhole service create rotator --secret pw");
     systemd.ok("keyhole operator create rotator --role rotator --secrets db --out /etc/keyhole/rotator.operator");
     systemd.ok("systemctl enable --now keyhole-rotator");
-    systemd.wait_until("the secret", "keyhole secret inspect db");
+    // `secret inspect db` would also find a secret whose id begins with these letters.
+    systemd.wait_until("the secret", "keyhole secret ls --format '{{.Name}}' | grep -x db");
     assert_eq!(systemd.ok("keyhole rotator ls --format '{{.Credential}}'"), "one\n");
 }
