@@ -214,8 +214,12 @@ impl<'a> Judge<'a> {
         }
     }
 
-    /// A pause lasts until the next change, or until no replica is left that it would protect.
+    /// A pause lasts until the next change, until the change has turned out to work, or until no
+    /// replica is left that it would protect.
     fn update_pause(self, cause: Option<&Finding>, progress: &mut RolloutProgress) {
+        if progress.pause.is_some() && cause.is_none() && self.has_outlasted_failures(progress) {
+            progress.pause = None;
+        }
         let has_work = !progress.steps.is_empty() || self.pending().next().is_some();
         let are_all_reported = progress.skipped == 0 && self.observed.unresponsive.is_empty();
         if has_work {

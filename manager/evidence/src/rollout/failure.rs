@@ -181,6 +181,20 @@ impl<'a> Judge<'a> {
         has_evidence && self.are_all_back(failure)
     }
 
+    /// Whether all that failed is back with the same files, as after an outage of the database. A value
+    /// that crashes a program only after a while must not pass between two crashes.
+    pub(super) fn has_outlasted_failures(self, progress: &RolloutProgress) -> bool {
+        let crashes = self.observed.exits.iter().filter(|exit| exit.is_failure());
+        let longest_life = crashes
+            .filter(|exit| exit.receipt.includes(&self.rollout.change))
+            .map(|exit| exit.at.since(exit.started_at.max(exit.receipt.at)))
+            .max();
+        let proof_time = longest_life.unwrap_or_default().saturating_mul(2).max(RECOVERY_PERIOD);
+        progress.failure.is_none()
+            && progress.steps.is_empty()
+            && self.witnesses().any(|replica| replica.unchanged_for() >= proof_time)
+    }
+
     fn last_crash(self) -> Option<Timestamp> {
         let exits = self.observed.exits.iter();
         let crashes =

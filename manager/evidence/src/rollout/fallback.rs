@@ -37,7 +37,7 @@ impl<'a> Judge<'a> {
     }
 
     /// The replicas that have read the change and stayed healthy. A job may not use what it reads.
-    fn witnesses(self) -> impl Iterator<Item = &'a Replica> {
+    pub(super) fn witnesses(self) -> impl Iterator<Item = &'a Replica> {
         // A canary or an attempt has got the same files one change earlier.
         let preview = self.rollout.earlier.last().filter(|change| change.is_canary);
         let change = preview.unwrap_or(&self.rollout.change);

@@ -124,6 +124,34 @@ fn a_pause_of_release_0_5_stays_only_if_something_has_failed() {
 }
 
 #[test]
+fn a_pause_ends_when_the_failed_replica_works_with_the_same_value() {
+    for level in [4, 5] {
+        let mut world = World::at_level(level, Platform::Unit, "restart");
+        world.has_restart_policy = true;
+        world.rotate(Value::ExitsAfter(1));
+        world.wait(600);
+        world.set_value(world.current(), Value::Good);
+        world.wait(50);
+        assert!(matches!(world.phase(), Some(Phase::Failed(_))));
+        world.wait(50);
+        assert_eq!((world.serving(), world.problems()), (vec![world.current(); 3], vec![]));
+    }
+}
+
+#[test]
+fn a_pause_does_not_end_between_two_slow_crashes() {
+    let mut world = World::new(Platform::Unit, "restart");
+    world.has_restart_policy = true;
+    world.rotate(Value::ExitsAfter(1));
+    world.wait(10);
+    world.set_value(world.current(), Value::ExitsAfter(55));
+    world.wait(100);
+    world.set_value(world.current(), Value::ExitsAfter(90));
+    world.wait(1000);
+    assert_eq!(world.orders.len(), 1);
+}
+
+#[test]
 fn a_new_change_restarts_no_healthy_replica_of_the_batch_while_another_is_down() {
     let mut world = World::new(Platform::Unit, "restart");
     world.update(|spec| spec.update.parallelism = Some(2));
