@@ -5,6 +5,7 @@
 //! only exceptions.
 
 use std::ffi::OsStr;
+use std::hash::{DefaultHasher, Hash, Hasher};
 use std::path::{Path, PathBuf};
 use std::process::Command;
 
@@ -71,7 +72,21 @@ impl Systemd {
         Self::start(test_env, Some(disk.mount_point()), root)
     }
 
+    /// As [`Self::boot_again`], but returns while the units are still starting, because some of them
+    /// need the network.
+    pub fn power_on(test_env: &TestEnv, disk: &SmallDisk) -> Self {
+        let machine = Self::spawn(test_env, Some(disk.mount_point()), &debian_root());
+        machine.wait_for_state(&["initializing", "starting", "running", "degraded"]);
+        machine
+    }
+
     fn start(test_env: &TestEnv, disk: Option<&Path>, root: &Path) -> Self {
+        let machine = Self::spawn(test_env, disk, root);
+        machine.wait_for_state(&["running", "degraded"]);
+        machine
+    }
+
+    fn spawn(test_env: &TestEnv, disk: Option<&Path>, root: &Path) -> Self {
         let dir = test_env.dir().join("systemd");
         std::fs::create_dir_all(&dir).expect("the test owns the directory");
         // The cgroup is entered first, so that the new cgroup namespace begins there.
@@ -86,11 +101,14 @@ impl Systemd {
         systemd.init_pid = wait::until("the first process", || {
             systemd.daemon.children().first().copied().ok_or_else(|| "none yet".to_owned())
         });
-        wait::until_started("systemd", || match systemd.run("systemctl is-system-running") {
-            output if ["running\n", "degraded\n"].contains(&output.stdout.as_str()) => Ok(()),
+        systemd
+    }
+
+    fn wait_for_state(&self, states: &[&str]) {
+        wait::until_started("systemd", || match self.run("systemctl is-system-running") {
+            output if states.contains(&output.stdout.trim_end()) => Ok(()),
             output => Err(format!("{}{}", output.stdout, output.stderr)),
         });
-        systemd
     }
 
     fn install(&self, units: &[(&str, &str)]) {
@@ -153,8 +171,12 @@ impl Systemd {
 
     /// Gives this machine the address 10.0.0.`number`, on a bridge in the network of `hub`.
     pub fn attach_to_bridge(&self, hub: &Self, number: &str) {
+        // With a new hardware address after each reboot, the other machines would not reach this one.
+        let mut hasher = DefaultHasher::new();
+        self.dir.hash(&mut hasher);
+        let [a, b, c, d, ..] = hasher.finish().to_le_bytes();
         let link = format!(
-            "ip link add eth0 netns {} type veth peer name line{number} netns {}",
+            "ip link add eth0 address 02:00:{a:x}:{b:x}:{c:x}:{d:x} netns {} type veth peer name line{number} netns {}",
             self.init_pid, hub.init_pid
         );
         let mut command = Command::new("sh");
@@ -227,7 +249,9 @@ impl Systemd {
     /// Shuts the machine down, and returns when all its processes have exited.
     pub fn power_off(mut self) {
         self.run("systemctl poweroff");
-        self.daemon.wait();
+        wait::until_started("the shutdown", || {
+            self.daemon.exit_status().ok_or_else(|| "the machine runs".to_owned())
+        });
     }
 
     /// Stops all processes at once, and returns when they have exited.

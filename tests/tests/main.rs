@@ -115,6 +115,7 @@ mod volumes;
 mod waits;
 mod window;
 mod worker_death;
+mod year;
 
 /// A test file without a `mod` line above would not even be compiled.
 #[test]
