@@ -170,6 +170,7 @@ fn serve(config_fd: RawFd, mounter: MounterCommand) -> Result<(), WorkerError> {
     let cgroups =
         TaskCgroups::open(root.clone(), &config.cgroup_parent, config.allow_delegated_parent)?;
     let callers = Arc::new(CallerResolver::new(root.clone(), config.identity));
+    runtime.spawn(callers.clone().expire_cache_periodically());
     let audit = start_audit(&config, &membership, start_kind)?;
     let WorkerInheritance { values, readers, handles, key, .. } = inherited;
     let memory = InheritedMemory { state, loaded, values, readers, handles, key };

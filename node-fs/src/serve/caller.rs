@@ -41,6 +41,8 @@ pub use process::{inspect_process, program_of};
 /// How many descriptors are cached for threads, and how many for cgroups. Each cache uses at most a
 /// quarter of the open-file limit.
 const MAX_CACHED_FDS: usize = 512;
+/// How long the descriptors of exited threads and removed cgroups can stay open.
+const CACHE_LIFETIME: Duration = Duration::from_mins(1);
 const MAX_CACHED_LINEAGES: usize = 8192;
 /// No `exec` can happen between two opens that are closer than this, so a loop of opens need not
 /// reread the program's name.
@@ -148,6 +150,15 @@ impl CallerResolver {
         }
         drop(cache);
         found.or_else(|_| ok_unless_exhausted(retry_if_exhausted(|| find(&mut Cache::new()))))
+    }
+
+    /// Empties the cache at intervals, which costs a living thread one slower open.
+    pub async fn expire_cache_periodically(self: Arc<Self>) {
+        loop {
+            tokio::time::sleep(CACHE_LIFETIME).await;
+            // The descriptors are closed after the lock is released.
+            let _expired = std::mem::replace(&mut *self.cache.lock(), Cache::new());
+        }
     }
 
     /// The cgroup and its ancestors, nearest first, without the root cgroup. The error is `ESTALE`

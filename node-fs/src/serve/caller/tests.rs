@@ -128,6 +128,24 @@ fn a_known_caller_is_found_through_its_cached_descriptor() {
     assert_eq!(callers.cgroup_of(sleeper.pid()).unwrap(), Some(other_cgroup.id()));
 }
 
+#[tokio::test(start_paused = true)]
+#[ignore = "needs root"]
+async fn the_descriptor_of_an_exited_caller_is_closed_within_a_minute() {
+    let scratch = scratch();
+    let cgroup = scratch.create("task");
+    for callers in both(&scratch.root).map(Arc::new) {
+        tokio::spawn(callers.clone().expire_cache_periodically());
+        let sleeper = Sleeper::inside(cgroup.path());
+        let pid = sleeper.pid();
+        callers.cgroup_of(pid).unwrap();
+        drop(sleeper);
+        assert!(callers.cache.lock().threads.get(&pid).is_some());
+
+        tokio::time::sleep(Duration::from_secs(61)).await;
+        assert!(callers.cache.lock().threads.get(&pid).is_none());
+    }
+}
+
 /// The name of a cgroup can be taken again while a thread is known.
 #[test]
 #[ignore = "needs root"]
