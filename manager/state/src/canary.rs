@@ -366,6 +366,25 @@ impl State {
         Some(secret)
     }
 
+    /// Another change restarts a service's canaries too, which must not count as their failure.
+    pub(crate) fn let_canaries_move(&mut self, service: ServiceId, effects: &mut CommandEffects) {
+        let on_rotate = self.services.get(&service).and_then(|service| service.spec.on_rotate());
+        if on_rotate != Some(OnRotate::Restart) || self.level < min_level::FALLBACKS {
+            return;
+        }
+        for id in &self.canary_secrets {
+            let version = self.secrets.get_mut(id).and_then(|secret| secret.canary.as_mut());
+            for canary in version.into_iter().flat_map(|version| &mut version.canaries) {
+                let is_running =
+                    self.tasks.get(&canary.task).is_some_and(|task| task.end.is_none());
+                if canary.service == service && is_running && !canary.may_move {
+                    canary.may_move = true;
+                    effects.rows.insert(RowKey::Secret(*id));
+                }
+            }
+        }
+    }
+
     /// Makes a new task the canary in place of the restarted task `from`.
     pub(crate) fn transfer_canary(
         &mut self,

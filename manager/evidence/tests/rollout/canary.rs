@@ -112,3 +112,17 @@ fn a_survey_from_before_the_read_does_not_count_towards_the_soak() {
     }
     assert!(world.now.since(world.apps[0].receipt.at).as_secs() >= 30);
 }
+
+#[test]
+fn a_canary_survives_the_restart_for_another_secret() {
+    let mut world = World::new(Platform::Unit, "restart");
+    world.begin_canary(Value::Good);
+    world.wait(10);
+    let first_canary = world.apps[0].id.task;
+
+    world.rotate_secret(1, Value::Good);
+    world.wait(100);
+    assert_ne!(world.apps[0].id.task, first_canary);
+    let verdict = judge(&world, 30, |_| {}).unwrap();
+    assert!(matches!(verdict, CanaryVerdict::Passed(_)), "{verdict:?}");
+}

@@ -367,6 +367,7 @@ impl State {
         if rollout.attempt.take().is_some() {
             effects.nodes.extend(self.invalidate_service(service));
         }
+        self.let_canaries_move(service, effects);
         let progress = RolloutProgress {
             pause: None,
             active_at: change.at,
