@@ -1,10 +1,10 @@
 //! The states of a step, and the difference between waiting and failing.
 
 use keyhole_evidence::rollout::{Event, ExitStatus, Phase, Transition, transition};
-use keyhole_state::problems::ProblemKind;
+use keyhole_state::problems::{ProblemKind, Symptom};
 use keyhole_state::{Command, Finding, FindingKind, Platform, RolloutUpdate, StepState};
 
-use crate::world::{Value, World, service};
+use crate::world::{Value, World, secret, service};
 
 /// The youngest replica restarts first.
 const FIRST: usize = 2;
@@ -162,4 +162,17 @@ fn a_new_change_restarts_no_healthy_replica_of_the_batch_while_another_is_down()
     world.rotate(Value::ExitsAfter(0));
     world.wait(30);
     assert_eq!(world.serving().len(), 2);
+}
+
+#[test]
+fn a_second_change_raises_no_alarm_about_the_first() {
+    let mut world = World::new(Platform::Unit, "restart");
+    world.rotate(Value::Good);
+    world.wait(2);
+    world.rotate_secret(1, Value::Good);
+    world.wait(2);
+
+    let progress = world.problem(ProblemKind::Rollout).unwrap();
+    assert!(progress.is_progress);
+    assert!(progress.explains.contains(&Symptom::Outdated(service(), secret())), "{progress:?}");
 }

@@ -110,9 +110,15 @@ impl Report<'_> {
         let summary = self.summary().unwrap_or_default();
         let is_progress = self.is_progressing();
         let text = if is_progress { format!("in progress: {summary}") } else { summary };
-        let mut problem = self.line(ProblemKind::Rollout, text, command);
-        problem.explains.retain(|symptom| matches!(symptom, Symptom::Outdated(..)));
-        Problem { is_progress, symptom: Some(Symptom::Unsettled(self.judge.service.id)), ..problem }
+        // Each step also delivers what earlier changes have not yet delivered.
+        let Judge { state, service, rollout, .. } = self.judge;
+        let secrets = rollout.secrets.iter().flat_map(|id| state.secret_and_inputs(*id));
+        Problem {
+            is_progress,
+            symptom: Some(Symptom::Unsettled(service.id)),
+            explains: secrets.map(|secret| Symptom::Outdated(service.id, secret.id)).collect(),
+            ..self.line(ProblemKind::Rollout, text, command)
+        }
     }
 
     /// A text and a command for each reason why replicas do not get the change in the usual way.
