@@ -82,10 +82,9 @@ fn live(site: &Site, plan: &Plan) {
         judge::settle(site);
         judge::wait_for_quiet_rotation(site);
     });
-    sizes.compare(site);
+    sizes.wait_until_regained(site);
 
     guides::restore(site);
-    judge::settle(site);
     judge::wait_for_quiet_rotation(site);
     remains::search_for_values(site);
 }

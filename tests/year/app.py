@@ -12,7 +12,8 @@ URL = Path("/run/secrets/db_url").read_text()
 
 def app(request: object, start: Callable[[str, list[tuple[str, str]]], object]) -> list[bytes]:
     try:
-        psycopg.connect(URL, connect_timeout=3).close()
+        # A handshake for each request would cost more than the rest of the site.
+        psycopg.connect(URL, connect_timeout=3, sslmode="disable", gssencmode="disable").close()
     except psycopg.OperationalError as error:
         start("503 Service Unavailable", [])
         is_refused = "authentication failed" in str(error) or "not permitted to log in" in str(error)

@@ -1,7 +1,6 @@
 //! Reads `keyhole status`, and types what it advises.
 
 use std::fmt;
-use std::sync::atomic::Ordering;
 
 use keyhole_tests::wait;
 use regex::Regex;
@@ -80,7 +79,7 @@ pub(super) fn end_fallback(site: &Site, status: &Status, service: &str, advised:
         let advice = format!("{}: {}", problem.text, problem.command);
         assert!(!advised.contains(&advice), "following this advice has not helped: {advice}");
         let is_justified = problem.name == "web" && has_bad_value(site);
-        if !is_justified && advised.is_empty() && !site.may_fall_back.load(Ordering::Relaxed) {
+        if !is_justified && advised.is_empty() && !site.has_failed(service) {
             site.fault(format!("{} has fallen back from a good value: {advice}", problem.name));
         }
         let verb = if is_justified { "rollback" } else { "retry" };

@@ -96,9 +96,18 @@ impl Clients {
 
     /// Stops polling, as a load balancer does before a replica is removed.
     pub(super) fn forget(&self, scope: &str) {
+        let removal = self.disturb(scope, Cause::Down);
         for (name, replica) in &mut self.0.lock().unwrap().replicas {
             replica.has_left |= name.starts_with(scope);
         }
+        self.recover(removal);
+    }
+
+    /// Whether an event has stopped a replica on this machine since `start`, or has cut it off.
+    pub(super) fn was_disturbed(&self, machine: &str, start: SystemTime) -> bool {
+        let excuses = &self.0.lock().unwrap().excuses;
+        let mut nearby = excuses.iter().filter(|excuse| excuse.scope.contains(machine));
+        nearby.any(|excuse| excuse.span.overlaps(Span { start, end: None }))
     }
 
     pub(super) fn replicas(&self, scope: &str) -> Vec<String> {
@@ -206,10 +215,12 @@ impl Clients {
             }
             for (first, outage) in record.outages(name) {
                 let mut fail = |rule: &str| faults.push(format!("{name} {rule}: {}", first.show()));
-                let other = steps.iter().find(|(_, step)| step.overlaps(outage));
                 if !name.starts_with("web/") {
                     fail("was down");
-                } else if outage.duration() > RECOVERY_TIMEOUT {
+                    continue;
+                }
+                let other = steps.iter().find(|(_, step)| step.overlaps(outage));
+                if outage.duration() > RECOVERY_TIMEOUT {
                     fail(&format!("was down for {:.0?}", outage.duration()));
                 } else if let Some((other, _)) = other {
                     fail(&format!("was down together with {other}"));

@@ -1,8 +1,7 @@
 //! The events of a year. Each returns when its own effect is over, and any two may overlap.
 
-use std::sync::atomic::Ordering;
 use std::thread::sleep;
-use std::time::Duration;
+use std::time::{Duration, SystemTime};
 
 use keyhole_tests::{CommandOutput, wait};
 use regex::Regex;
@@ -92,10 +91,13 @@ fn store(site: &Site, secret: &str, command: &str, input: &str) -> (u64, Command
 }
 
 fn judge_outcome(site: &Site, secret: &str, is_good: bool, output: &CommandOutput) {
-    // A scheduled password also changes the template's result.
-    let may_fail = output.stdout.contains("was changed again during the wait")
-        || site.may_fall_back.load(Ordering::Relaxed)
-        || advice::has_bad_value(site);
+    let has_web_failed = site.has_failed("web") || advice::has_bad_value(site);
+    let may_fail = match secret {
+        "site.crt" => site.has_failed("nginx"),
+        // A scheduled password also changes the template's result.
+        "db_url" => has_web_failed || output.stdout.contains("was changed again during the wait"),
+        _ => has_web_failed,
+    };
     match (output.code == 0, is_good) {
         (true, true) => judge::check_success(site, secret, output.stdout.trim_end()),
         (true, false) => site.fault(format!("a bad value has passed: {}", output.stdout)),
@@ -109,11 +111,18 @@ fn judge_outcome(site: &Site, secret: &str, is_good: bool, output: &CommandOutpu
 fn change_pw(site: &Site, kind: &str, options: &str) {
     let _claim = site.claim("pw");
     let pw = new_pw(site, kind);
+    let start = SystemTime::now();
     let (version, output) =
         store(site, "pw", &format!("keyhole secret rotate {options} pw -"), &pw);
     site.values.lock().unwrap().pw_versions.insert(version, pw.clone());
     advice::look_up_pw(site);
-    judge_outcome(site, "pw", !is_bad(&pw), &output);
+    // A canary fails without evidence, and so whenever an event gets in the way of its task.
+    let canary_machine = Regex::new(r"is in task .* on (\S+)").unwrap().captures(&output.stdout);
+    let was_canary_disturbed = canary_machine
+        .is_some_and(|machine| site.clients.was_disturbed(&format!("/{}/", &machine[1]), start));
+    if output.code == 0 || !was_canary_disturbed {
+        judge_outcome(site, "pw", !is_bad(&pw), &output);
+    }
 }
 
 fn rotate(site: &Site, kind: &str, _: &mut Rng) {
@@ -218,7 +227,7 @@ fn rotate_logs(site: &Site, role: &str, rng: &mut Rng) {
 }
 
 fn crash(site: &Site, role: &str, rng: &mut Rng) {
-    site.may_fall_back.store(true, Ordering::Relaxed);
+    site.expect_failure(role);
     let pid = match role {
         "web" => "systemctl show --value -p MainPID web@8001",
         "proxy" => "systemctl show --value -p MainPID nginx",
@@ -228,7 +237,7 @@ fn crash(site: &Site, role: &str, rng: &mut Rng) {
 }
 
 fn restart_database(site: &Site, role: &str, rng: &mut Rng) {
-    site.may_fall_back.store(true, Ordering::Relaxed);
+    site.expect_failure(role);
     let command =
         if role == "shop" { "docker restart shop-db-1" } else { "systemctl restart postgresql" };
     interrupt(site, role, rng, command);
@@ -248,7 +257,9 @@ fn cut_power(site: &Site, role: &str, rng: &mut Rng) {
 
 fn power_cycle(site: &Site, role: &str, rng: &mut Rng, switch_off: impl FnOnce(&Host)) {
     let (host, _claim) = site.claim_host(role, rng);
-    site.may_fall_back.fetch_or(role == "database", Ordering::Relaxed);
+    if role == "database" {
+        site.expect_failure(role);
+    }
     let outage = site.clients.disturb(&dependants(&host), Cause::Down);
     site.log(&format!("{} goes down", host.name));
     switch_off(&host);

@@ -271,6 +271,8 @@ pub(super) fn restore(site: &Site) {
         host.cut_power(laptop);
     }
     site.log("all managers are lost");
+    // A restore counts as a rotation of everything (G22), and the shop has a single replica.
+    let restarts = site.clients.disturb("shop/", Cause::Down);
 
     let host = site.create_host_at("manager-restored", lost[0].number, Release::Current);
     prepare_manager(site, &host);
@@ -291,17 +293,12 @@ pub(super) fn restore(site: &Site) {
     follow_new_ca(site);
     judge::check_success(site, "pw", "the backup has the current value");
 
-    // It is unknown what was read before the restore, so the guide restarts those tasks.
-    for (role, command) in [
-        ("web", "systemctl try-restart 'web@*'"),
-        ("proxy", "systemctl restart nginx"),
-        ("shop", "docker restart shop-db-1 shop-web-1"),
-    ] {
-        for host in site.hosts(role) {
-            let restart = site.clients.disturb(&scope_of(&host), Cause::Down);
-            host.until(command);
-            site.clients.recover(restart);
-        }
-    }
+    // No rollout restarts these tasks, so their reads stay unknown, and the guide restarts them.
+    let proxy_restart = site.clients.disturb("proxy/", Cause::Down);
+    site.host("proxy").ok("systemctl restart nginx");
+    site.clients.recover(proxy_restart);
+    site.host("shop").ok("docker restart shop-db-1");
+    judge::settle(site);
+    site.clients.recover(restarts);
     site.log("the cluster is restored");
 }

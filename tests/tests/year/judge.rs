@@ -84,7 +84,7 @@ pub(super) fn settle(site: &Site) {
     if advice::has_bad_value(site) {
         site.fault("nothing needs attention, but the current value is bad".to_owned());
     }
-    site.may_fall_back.store(false, Ordering::Relaxed);
+    site.failed_services.lock().unwrap().clear();
     site.clients.wait_until_serving("");
     site.log("settled");
 }

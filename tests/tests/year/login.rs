@@ -22,7 +22,8 @@ impl Login {
     pub(super) fn new(host: Arc<Host>, url: &str) -> Self {
         let psql = match host.role() {
             "shop" => "docker exec shop-db-1 psql -U shop",
-            _ => "runuser -u postgres -- env -C / psql",
+            // `runuser` and `su` would log their command line, with the URL.
+            _ => "setpriv --reuid postgres env -C / psql",
         };
         let mut login = Self { host, psql, url: url.to_owned(), role: String::new() };
         login.role = login.stored_role();

@@ -3,11 +3,11 @@
 use std::collections::BTreeMap;
 use std::process::Command;
 
-use keyhole_tests::run;
+use keyhole_tests::{run, wait};
 use regex::Regex;
 
-use super::guides;
 use super::site::Site;
+use super::{RECOVERY_TIMEOUT, guides};
 
 /// Prints the sizes on one machine, each as a name and a number.
 const MEASURE: &str = r#"
@@ -16,10 +16,7 @@ for unit in manager node rotator; do
     # A node's child is its worker, but a rotator's children come and go.
     [ $unit != node ] || pids="$pids $(pgrep -P $pids)"
     echo "$unit-memory-kib $(for pid in $pids; do grep RssAnon /proc/$pid/status; done | awk '{ sum += $2 } END { print sum }')"
-    all=$(for pid in $pids; do ls /proc/$pid/fd; done | wc -l)
-    exited=$(for pid in $pids; do grep -hxP 'Pid:\t-1' /proc/$pid/fdinfo/*; done | wc -l)
-    echo "$unit-descriptors $((all - exited))"
-    echo "$unit-exited-callers $exited"
+    echo "$unit-descriptors $(for pid in $pids; do ls /proc/$pid/fd; done | wc -l)"
 done 2>/dev/null
 echo "mounts $(grep -c keyhole /proc/1/mounts)"
 echo "node-files $(find /var/lib/keyhole/node /run/keyhole -xdev 2>/dev/null | wc -l)"
@@ -46,21 +43,26 @@ impl Sizes {
         Self(sizes)
     }
 
-    /// The allowance is for what fills up to a limit, such as the history of versions and tasks.
-    pub(super) fn compare(&self, site: &Site) {
-        for (name, size) in Self::measure(site).0 {
-            let before = self.0[&name];
-            let allowance = match name.rsplit('-').next() {
-                Some("kib") => 16 << 10,
-                Some("bytes") => 64 << 10,
-                // A node's cache keeps this many pidfds, also of threads that have exited.
-                Some("callers") => 512,
-                _ => 20,
-            };
-            if size > before + allowance {
-                site.fault(format!("{name} has grown from {before} to {size}"));
+    /// Waits for the caches to expire.
+    pub(super) fn wait_until_regained(&self, site: &Site) {
+        wait::until_within(RECOVERY_TIMEOUT, "the earlier sizes", || {
+            let Self(sizes) = Self::measure(site);
+            match sizes.iter().find(|(name, size)| **size > self.0[*name] + allowance(name)) {
+                Some((name, size)) => Err(format!("{name} was {}, and is {size}", self.0[name])),
+                None => Ok(()),
             }
-        }
+        });
+    }
+}
+
+fn allowance(size_name: &str) -> u64 {
+    match size_name.rsplit('-').next() {
+        // The allocator keeps some of what was freed.
+        Some("kib") => 6 << 10,
+        // The state keeps some versions of each secret, and expired nodes for 30 days.
+        Some("bytes") => 32 << 10,
+        // A machine may have a second replica by now, and a manager may have all connections.
+        _ => 12,
     }
 }
 

@@ -7,7 +7,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::fs;
 use std::path::{Path, PathBuf};
 use std::process::Command;
-use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
+use std::sync::atomic::{AtomicUsize, Ordering};
 use std::sync::{Arc, Mutex};
 use std::time::SystemTime;
 
@@ -43,8 +43,9 @@ pub(super) struct Site {
     pub(super) values: Mutex<Values>,
     /// The join token in the machine template of the group `web`.
     pub(super) group_token: Mutex<String>,
-    /// Whether a replica has failed for a cause that Keyhole cannot tell from a bad value (G40).
-    pub(super) may_fall_back: AtomicBool,
+    /// The services that have failed since the site was last settled, for a cause that Keyhole cannot
+    /// tell from a bad value (G40).
+    pub(super) failed_services: Mutex<BTreeSet<&'static str>>,
     hosts: Mutex<Vec<Arc<Host>>>,
     former_hosts: Mutex<Vec<Arc<Host>>>,
     /// The operator's machine. It also has the bridge, Tang, the backups and the clients, and never fails.
@@ -67,7 +68,7 @@ impl Site {
             clients: Clients::default(),
             values: Mutex::default(),
             group_token: Mutex::default(),
-            may_fall_back: AtomicBool::default(),
+            failed_services: Mutex::default(),
             hosts: Mutex::default(),
             former_hosts: Mutex::default(),
             laptop: Host::create("laptop", LAPTOP_NUMBER, None),
@@ -167,6 +168,20 @@ impl Site {
         }
         claims.extend(names.iter().cloned());
         Ok(Claim { site: self, names })
+    }
+
+    /// Announces a crash on a machine of this role, or an outage of its database.
+    pub(super) fn expect_failure(&self, role: &str) {
+        let service = match role {
+            "proxy" => "nginx",
+            "shop" => "shop_web",
+            _ => "web",
+        };
+        self.failed_services.lock().unwrap().insert(service);
+    }
+
+    pub(super) fn has_failed(&self, service: &str) -> bool {
+        self.failed_services.lock().unwrap().contains(service)
     }
 
     /// Types a command on the laptop, and logs the answer.
