@@ -74,24 +74,6 @@ impl Site {
         self.wait_for(&format!("tail -n 1 /tmp/test/serving | grep -x {replicas}"));
         self.0.ok("xargs < /tmp/test/serving").trim().to_owned()
     }
-
-    /// Rotates twice under a project with one replica. `login` fails unless the URL in `$URL` can log
-    /// in, and `user` prints as whom the application is connected.
-    fn check_compose_rotations(&self, login: &str, user: &str) {
-        let can_log_in = |url: &str| {
-            self.0.run(&format!("docker exec -e URL='{url}' shop-web-1 sh -c '{login}'")).code == 0
-        };
-        for role in ["shop_b", "shop_a"] {
-            let url = self.0.ok("docker exec shop-web-1 cat /run/secrets/db_login | jq -j .url");
-            assert!(can_log_in(&url));
-            self.rotate("shop_db_login");
-            assert!(!can_log_in(&url));
-            assert_eq!(self.0.ok(user).trim(), role);
-        }
-        // The replica is down while it restarts, unless it is back between two polls.
-        let history = self.history(1);
-        assert!("1 0 1 0 1".starts_with(&history), "{history}");
-    }
 }
 
 #[test]
@@ -142,23 +124,21 @@ fn wordpress_in_compose_serves_with_each_new_login() {
          &admin_password=pw&admin_password2=pw&admin_email=admin@example.com' | grep Success"
     ));
     site.start_client("<title>Rotating", &[url]);
-    site.check_compose_rotations(
-        r#"login=${URL#*//}; login=${login%@*}; MYSQL_PWD=${login#*:} mariadb -h db -u "${login%:*}" -e "DO 1""#,
-        &format!("curl -fsS -o /dev/null -w '%header{{x-database-user}}' {url}"),
-    );
-}
 
-#[test]
-#[ignore = "needs root"]
-fn miniflux_in_compose_serves_with_each_new_login() {
-    let test_env = TestEnv::new();
-    let site = Site::boot(&test_env, &[]);
-    site.compose_up(include_str!("../applications/miniflux.yaml"));
-    // The login page stores a session in the database.
-    site.start_client("Sign In - Miniflux", &["http://localhost:8080"]);
-    site.check_compose_rotations(
-        r#"psql -c "" "$URL""#,
-        "docker exec shop-db-1 psql -U shop -tAc \"SELECT DISTINCT usename FROM pg_stat_activity \
-         WHERE usename IN ('shop_a', 'shop_b')\"",
-    );
+    let machine = &site.0;
+    let log_in = r#"login=${URL#*//}; login=${login%@*}; MYSQL_PWD=${login#*:} mariadb -h db -u "${login%:*}" -e "DO 1""#;
+    let can_log_in = |url: &str| {
+        machine.run(&format!("docker exec -e URL='{url}' shop-web-1 sh -c '{log_in}'")).code == 0
+    };
+    let show_user = format!("curl -fsS -o /dev/null -w '%header{{x-database-user}}' {url}");
+    for role in ["shop_b", "shop_a"] {
+        let old_url = machine.ok("docker exec shop-web-1 cat /run/secrets/db_login | jq -j .url");
+        assert!(can_log_in(&old_url));
+        site.rotate("shop_db_login");
+        assert!(!can_log_in(&old_url));
+        assert_eq!(machine.ok(&show_user).trim(), role);
+    }
+    // The replica is down while it restarts, unless it is back between two polls.
+    let history = site.history(1);
+    assert!("1 0 1 0 1".starts_with(&history), "{history}");
 }

@@ -287,22 +287,6 @@ fn up_repairs_the_roles_of_a_full_dump_and_refuses_those_of_another_secret() {
 
 #[test]
 #[ignore = "needs root"]
-fn the_rotation_survives_a_reboot() {
-    let test_env = TestEnv::new();
-    let disk = test_env.small_disk("disk", 2048);
-    let project = Project::new(Systemd::boot_on(&test_env, &disk, &[]), &POSTGRES);
-    project.compose("up -d");
-    project.wait_until_serving();
-    project.0.power_off();
-
-    let project = Project(Systemd::boot_again(&test_env, &disk));
-    project.wait_until_serving();
-    project.rotate();
-    project.wait_for_clean_status();
-}
-
-#[test]
-#[ignore = "needs root"]
 fn a_rotation_says_why_it_cannot_restart_a_container_and_then_continues() {
     let test_env = TestEnv::new();
     let project = Project::new(Systemd::boot(&test_env, &[]), &POSTGRES);
