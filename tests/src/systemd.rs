@@ -262,6 +262,8 @@ impl Systemd {
         let freeze = self.cgroup.path().join("cgroup.freeze");
         std::fs::write(&freeze, "1").expect("the cgroup is ours");
         self.kill();
+        // The `nsenter` of a login is outside the machine. While it is frozen, nobody reaps its shell.
+        let _no_login = std::fs::write(self.cgroup.path().join("login/cgroup.kill"), "1");
         // PID 1 exits last. Its parent is frozen too, so it stays a zombie.
         wait::until("the end of all processes", || {
             let status = std::fs::read_to_string(format!("/proc/{}/status", self.init_pid));
