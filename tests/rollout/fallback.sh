@@ -163,6 +163,14 @@ typo_in_a_template() {
     says 1 'not every service has it' rotate pw two --wait
     template pass "${WAIT[@]}"
     all_serve pass=two
+
+    # The template is correct, and the application accepts it only later.
+    echo early >>rejected
+    says 1 'if the template is correct: keyhole secret retry pw' template early "${WAIT[@]}"
+    echo typo >rejected
+    keyhole secret retry pw
+    eventually all_serve early=two
+    template pass "${WAIT[@]}"
 }
 
 # systemd ends a unit whose probe fails, and soon gives it up.

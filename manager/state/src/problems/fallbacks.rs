@@ -59,6 +59,12 @@ impl ScopedState<'_> {
             if self.state.template(*id).is_some() {
                 let command = format!("keyhole secret apply --template {name} FILE");
                 remedies.push(("to correct the template", command));
+                // A retry of any input is also one of its results.
+                let mut inputs = self.state.secret_and_inputs(*id).skip(1);
+                if let Some(input) = inputs.find_map(|input| self.secret(input.id)) {
+                    let command = format!("keyhole secret retry {}", input.name);
+                    remedies.push(("if the template is correct", command));
+                }
                 continue;
             }
             // A rotator may have no third credential.
