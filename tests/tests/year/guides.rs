@@ -5,11 +5,12 @@ use std::sync::Arc;
 use std::{fs, thread};
 
 use keyhole_tests::transcript::blocks;
+use keyhole_tests::wait;
 
 use super::clients::Cause;
 use super::host::Host;
 use super::site::{Release, Site};
-use super::{advice, events, judge};
+use super::{RECOVERY_TIMEOUT, advice, events, judge};
 
 const WALKTHROUGH: &str = "docs/production/walkthrough.md";
 const GROUP_TOKEN: &str = "keyhole cluster join-token -q node --label role=web --remove-after 30s";
@@ -271,7 +272,7 @@ pub(super) fn restore(site: &Site) {
         host.cut_power(laptop);
     }
     site.log("all managers are lost");
-    // A restore counts as a rotation of everything (G22), and the shop has a single replica.
+    // The rotators replace their passwords after a restore (G22), and the shop has a single replica.
     let restarts = site.clients.disturb("shop/", Cause::Down);
 
     let host = site.create_host_at("manager-restored", lost[0].number, Release::Current);
@@ -292,13 +293,36 @@ pub(super) fn restore(site: &Site) {
     }
     follow_new_ca(site);
     judge::check_success(site, "pw", "the backup has the current value");
-
-    // No rollout restarts these tasks, so their reads stay unknown, and the guide restarts them.
-    let proxy_restart = site.clients.disturb("proxy/", Cause::Down);
-    site.host("proxy").ok("systemctl restart nginx");
-    site.clients.recover(proxy_restart);
-    site.host("shop").ok("docker restart shop-db-1");
+    restart_unknown_tasks(site);
     judge::settle(site);
     site.clients.recover(restarts);
     site.log("the cluster is restored");
+}
+
+/// Restarts the tasks that have read before a restore, one at a time.
+fn restart_unknown_tasks(site: &Site) {
+    const LIST: &str = "set -e; for secret in $(keyhole secret ls -q); do
+        keyhole secret status $secret --format '{{.State}} {{.Node}} {{.Service}} {{.Workload}}'
+    done";
+    site.laptop.until("down=$(keyhole node ls -q -f status=down) && [ -z \"$down\" ]");
+    wait::until_within(RECOVERY_TIMEOUT, "known reads", || {
+        let tasks = site.laptop.until(LIST);
+        let Some(task) = tasks.lines().find(|task| task.starts_with("unknown ")) else {
+            return Ok(());
+        };
+        let (node, command) = match task.split_whitespace().collect::<Vec<_>>()[1..] {
+            [node, _, unit] if unit.ends_with(".service") => {
+                (node, format!("systemctl restart {unit}"))
+            }
+            [node, "shop_db", ..] => (node, "docker restart shop-db-1".to_owned()),
+            [node, _, container] => (node, format!("docker restart {container}")),
+            _ => return Err(task.to_owned()),
+        };
+        let host = site.all_hosts().into_iter().find(|host| host.name == node).unwrap();
+        let restart = site.clients.disturb(&scope_of(&host), Cause::Down);
+        site.log(&format!("{node}# {command}"));
+        host.until(&command);
+        site.clients.recover(restart);
+        Err(task.to_owned())
+    });
 }
