@@ -41,7 +41,11 @@ impl<'a> Judge<'a> {
         // A canary or an attempt has got the same files one change earlier.
         let preview = self.rollout.earlier.last().filter(|change| change.is_canary);
         let change = preview.unwrap_or(&self.rollout.change);
+        // A recycled worker passes no probe, so it proves nothing while a restart can still tell.
+        let needs_start = self.service.spec.restarts()
+            && (!self.rollout.progress.steps.is_empty() || self.pending().next().is_some());
         self.servers()
+            .filter(move |replica| !(needs_start && replica.receipt.began_before(change)))
             .filter(move |replica| replica.receipt.includes(change) && replica.runs_with_change())
             .filter(move |replica| !self.needs_update(replica) && self.unproven(replica).is_none())
     }

@@ -64,6 +64,23 @@ fn a_replica_that_has_survived_a_read_of_the_bad_value_is_left_alone() {
 }
 
 #[test]
+fn a_recycled_worker_does_not_outweigh_a_failed_restart() {
+    let mut world = units();
+    world.rotate(Value::ExitsAfter(9999));
+    world.wait(3);
+    let first = world.apps.iter().position(|app| app.versions[0] == version(2)).unwrap();
+    // Its probe hangs, while another unit reads the value without a probe.
+    world.apps[first].unknown_since = Some(world.now);
+    world.reread((first + 1) % 3);
+    world.wait(30);
+
+    world.apps[first].unknown_since = None;
+    world.stop(first, ExitStatus::Code(1));
+    world.wait(5);
+    assert_eq!(world.granted()[0], version(1));
+}
+
+#[test]
 fn a_single_replica_falls_back_only_on_request() {
     for platform in [Platform::Unit, Platform::Supervised] {
         let mut world = world(platform, "restart");
