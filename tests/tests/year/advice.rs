@@ -69,6 +69,7 @@ pub(super) fn look_up_pw(site: &Site) {
     let version = site.laptop.until("keyhole secret ls -f name=pw --format '{{.Version}}'");
     let mut values = site.values.lock().unwrap();
     let value = values.pw_versions[&version.parse().unwrap()].clone();
+    values.has_had_bad_pw |= is_bad(&value);
     values.current.insert("pw", value);
 }
 
@@ -79,7 +80,11 @@ pub(super) fn end_fallback(site: &Site, status: &Status, service: &str, advised:
         let advice = format!("{}: {}", problem.text, problem.command);
         assert!(!advised.contains(&advice), "following this advice has not helped: {advice}");
         let is_justified = problem.name == "web" && has_bad_value(site);
-        if !is_justified && advised.is_empty() && !site.has_failed(service) {
+        // An unproven change falls back together with a bad value, and outlasts its correction (G40).
+        let is_companion = service == "web"
+            && !problem.text.contains(" of pw")
+            && site.values.lock().unwrap().has_had_bad_pw;
+        if !(is_justified || is_companion) && advised.is_empty() && !site.has_failed(service) {
             site.fault(format!("{} has fallen back from a good value: {advice}", problem.name));
         }
         let verb = if is_justified { "rollback" } else { "retry" };

@@ -85,6 +85,7 @@ pub(super) fn settle(site: &Site) {
         site.fault("nothing needs attention, but the current value is bad".to_owned());
     }
     site.failed_services.lock().unwrap().clear();
+    site.values.lock().unwrap().has_had_bad_pw = false;
     site.clients.wait_until_serving("");
     site.log("settled");
 }

@@ -34,6 +34,8 @@ pub(super) struct Values {
     pub(super) current: BTreeMap<&'static str, String>,
     /// The versions of the secret `pw`.
     pub(super) pw_versions: BTreeMap<u64, String>,
+    /// Whether `pw` has had a bad value since the site was last settled.
+    pub(super) has_had_bad_pw: bool,
     /// Texts that no machine may have on its disk.
     pub(super) confidential: BTreeSet<String>,
 }
