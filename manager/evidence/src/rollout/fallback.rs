@@ -6,7 +6,9 @@ use std::collections::BTreeSet;
 use std::time::Duration;
 
 use keyhole_domain::{FailureAction, min_level};
-use keyhole_state::{Attempt, Fallback, FallbackDecision, Finding, FindingKind, RolloutProgress};
+use keyhole_state::{
+    Attempt, Fallback, FallbackDecision, Finding, FindingKind, Platform, RolloutProgress,
+};
 
 use super::blame::{Fault, REPEATED_EXITS};
 use super::{
@@ -119,7 +121,10 @@ impl<'a> Judge<'a> {
         let receipt = replica.receipt;
         let failed =
             self.rollout.changes().rfind(|change| !change.is_fallback && !change.is_canary);
+        // A unit's probe has run only at its start, so its new workers may hang unnoticed.
+        let is_probe_stale = replica.id.platform == Platform::Unit && replica.is_checked;
         self.rollout.change.is_fallback
+            && !is_probe_stale
             && failed.is_some_and(|bad| receipt.began_before(bad) && receipt.includes(bad))
             && self.effective_health(replica) == Health::Healthy
             && !self.has_failed(&replica.id)

@@ -64,6 +64,20 @@ fn a_replica_that_has_survived_a_read_of_the_bad_value_is_left_alone() {
 }
 
 #[test]
+fn a_unit_whose_probe_has_not_seen_the_bad_value_is_restarted() {
+    let mut world = units();
+    world.has_checks = true;
+    world.rotate(Value::ExitsAfter(9999));
+    world.wait(3);
+    let first = world.apps.iter().position(|app| app.versions[0] == version(2)).unwrap();
+    world.reread((first + 1) % 3);
+    world.stop(first, ExitStatus::Code(1));
+    world.wait(60);
+    assert_eq!(world.serving(), [version(1); 3]);
+    assert_eq!((world.orders.len(), world.min_serving), (3, 2));
+}
+
+#[test]
 fn a_recycled_worker_does_not_outweigh_a_failed_restart() {
     let mut world = units();
     world.rotate(Value::ExitsAfter(9999));

@@ -39,6 +39,8 @@ pub(crate) struct World {
     pub(crate) failed_restarts: Vec<FailedRestart>,
     /// Whether a restart policy starts a crashed replica.
     pub(crate) has_restart_policy: bool,
+    /// Whether the replicas have a health check or a probe.
+    pub(crate) has_checks: bool,
     /// The run and the change of each order that a node has carried out.
     pub(crate) orders: Vec<(String, u64)>,
     /// The fewest replicas that have served at one moment.
@@ -94,6 +96,7 @@ impl World {
             exits: Vec::new(),
             failed_restarts: Vec::new(),
             has_restart_policy: false,
+            has_checks: false,
             orders: Vec::new(),
             min_serving: 3,
             failed_check: None,

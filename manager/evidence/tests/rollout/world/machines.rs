@@ -325,7 +325,7 @@ impl World {
             is_outdated,
             has_read: !is_outdated && age >= self.reads_after,
             first_read_after: Some(Duration::from_secs(self.first_read_after)),
-            is_checked: false,
+            is_checked: self.has_checks,
             awaits_notification: self.awaits_notification(app),
             refusal: None,
             worker_failures: Vec::new(),
