@@ -172,6 +172,27 @@ fn a_hung_engine_delays_only_the_restarts_and_a_deliberate_stop_is_no_failure() 
 
 #[test]
 #[ignore = "needs root"]
+fn a_restart_that_the_engine_does_not_survive_is_repeated() {
+    let test_env = TestEnv::new();
+    let systemd = boot(&test_env, &[]);
+    let slow_stop = "until [ -e $1.go ]; do sleep 0.1; done; exit' TERM";
+    std::fs::write(systemd.dir().join("app"), APP.replace("exit' TERM", slow_stop)).unwrap();
+    systemd.start_docker();
+    systemd.ok("keyhole service update web --update-failure-action rollback");
+    systemd.ok("docker volume create -d keyhole web");
+    systemd.ok("docker run -d --stop-timeout 300 -v web:/run/secrets:ro -v /tmp/test:/t bb sh /t/app /t/log");
+    wait_for_log(&systemd, "log", "one");
+
+    systemd.ok("echo two | keyhole secret rotate pw -");
+    wait_for_log(&systemd, "log", "one stop");
+    systemd.ok("systemctl kill --kill-who=main -s KILL docker && touch /tmp/test/log.go");
+    systemd.wait_for_docker();
+    systemd.ok("keyhole secret status --wait=read --wait-timeout 120s pw");
+    assert_eq!(systemd.ok("grep -v stop /tmp/test/log"), "one\ntwo\n");
+}
+
+#[test]
+#[ignore = "needs root"]
 fn containers_of_podman_share_a_task_and_still_restart_one_at_a_time() {
     let test_env = TestEnv::new();
     let systemd = boot(&test_env, &[]);

@@ -167,7 +167,19 @@ impl Container {
     }
 
     /// Restarts the container, and then those in its namespaces, which would be left in the old ones.
+    /// The error is `Interrupted` if the engine has stopped meanwhile.
     pub fn restart(&self) -> io::Result<()> {
+        self.restart_with_guests().map_err(|error| {
+            // The next engine may answer the ping, but the path leads through this one's `/proc` entry.
+            if answers_ping(&self.socket) && self.socket.exists() {
+                error
+            } else {
+                io::Error::new(io::ErrorKind::Interrupted, error)
+            }
+        })
+    }
+
+    fn restart_with_guests(&self) -> io::Result<()> {
         // Those that share its processes end with it, so they are listed first.
         let mut guests = self.guests_of_engine()?;
         let has_guests = guests.iter().flat_map(Self::hosts).any(|name| self.is_named(name));

@@ -67,15 +67,19 @@ impl RestartOrders {
     /// Drops expired orders, and records the errors of finished restarts. Call this before querying
     /// the platforms. Otherwise a restart in progress could be mistaken for its result.
     pub(super) fn collect_outcomes(&mut self) {
-        self.started.retain(|_, order| order.last_mentioned.elapsed() < ORDER_LIFETIME);
-        for order in self.started.values_mut() {
+        self.started.retain(|_, order| {
             if let Some(Ok(Err(error))) =
                 order.thread.take_if(|thread| thread.is_finished()).map(JoinHandle::join)
             {
                 tracing::warn!(%error, "cannot restart a program for a new version");
+                // That says nothing about the value, so the order begins again when the engine is back.
+                if error.kind() == io::ErrorKind::Interrupted {
+                    return false;
+                }
                 order.error = Some(error.to_string());
             }
-        }
+            order.last_mentioned.elapsed() < ORDER_LIFETIME
+        });
     }
 
     /// Starts the new orders of a request, and returns those that have failed.
