@@ -123,6 +123,31 @@ fn a_failed_reload_pauses_the_rollout_until_a_retry_succeeds() {
 
 #[test]
 #[ignore = "needs root"]
+fn a_failed_reload_is_repeated_once_the_value_works_elsewhere_or_on_request() {
+    let test_env = TestEnv::new();
+    let machine = boot(&test_env);
+    // Only one reload succeeds, as if the database went down after it.
+    let settings =
+        "StandardError=journal\nExecReload=mkdir /run/outage\nExecReload=kill -HUP $MAINPID";
+    let program = "signal.signal(1, lambda *_: read()); read(); time.sleep(999)";
+    start(&machine, "reload", settings, program, "1 2");
+    machine.ok("keyhole service update web --update-monitor 1s --update-failure-action pause");
+    rotate(&machine, "two", 1, "its reload has failed");
+    machine.ok("rmdir /run/outage");
+    wait::until_started("the repeated reload", || {
+        let reads = machine.ok("cat /run/read?");
+        if reads == "one\ntwo\n".repeat(2) { Ok(()) } else { Err(reads) }
+    });
+    machine.ok(&format!("keyhole secret status {WAIT} pw"));
+
+    machine.ok("systemctl stop web@2");
+    rotate(&machine, "three", 1, "its reload has failed");
+    machine.ok(&format!("rmdir /run/outage && keyhole secret retry {WAIT} pw"));
+    assert_eq!(machine.ok("cat /run/read1"), "one\ntwo\nthree\n");
+}
+
+#[test]
+#[ignore = "needs root"]
 fn a_server_that_dies_of_a_value_only_after_its_rollback_is_started_again() {
     let test_env = TestEnv::new();
     let machine = boot(&test_env);

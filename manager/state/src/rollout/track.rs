@@ -4,7 +4,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use keyhole_domain::{SecretId, ServiceId, Timestamp, Version, min_level};
+use keyhole_domain::{OnRotate, SecretId, ServiceId, Timestamp, Version, min_level};
 
 use super::{ChangedSecret, FindingKind, Rollout, RolloutChange, RolloutProgress, Step};
 use crate::apply::CommandEffects;
@@ -382,6 +382,17 @@ impl State {
         self.rollouts.entry(service).or_insert(rollout)
     }
 
+    /// The last reloads of a rollout can fail without a pause, because no replica is left to protect.
+    fn awaits_retry(&self, rollout: &Rollout) -> bool {
+        let on_rotate =
+            self.services.get(&rollout.service).and_then(|service| service.spec.on_rotate());
+        let has_failed_reload = self.level >= min_level::FALLBACKS
+            && on_rotate == Some(OnRotate::Reload)
+            && rollout.progress.failure.is_some()
+            && rollout.change.revision != self.revision();
+        rollout.progress.pause.is_some() || has_failed_reload
+    }
+
     /// Resumes the paused rollouts of the `named` secrets. A rollback to the current version
     /// changes no file, but retries a paused rollout.
     fn resume_rollouts(
@@ -393,7 +404,7 @@ impl State {
         let mut resumed = Vec::new();
         for rollout in self.rollouts.values() {
             let mut inputs = rollout.secrets.iter().flat_map(|id| self.secret_and_inputs(*id));
-            if rollout.progress.pause.is_some() && inputs.any(|secret| named.contains(&secret.id)) {
+            if self.awaits_retry(rollout) && inputs.any(|secret| named.contains(&secret.id)) {
                 resumed.push((rollout.service, rollout.change.secrets.clone()));
             }
         }

@@ -3,6 +3,7 @@
 //! Invariant: all state is in the reload history and in systemd, so the next worker neither repeats a
 //! notification nor forgets that a reload has failed.
 
+use keyhole_domain::OnRotate;
 use keyhole_proto::v1;
 
 use super::HealthSources;
@@ -46,6 +47,32 @@ impl Replica {
             sources.exits.record_order(self.task.id, request.change);
         }
         let Some(how) = self.due_notification else { return Ok(()) };
+        self.send(how, request, replicas, sources)
+    }
+
+    /// Reloads the unit with the same files again, if the leader allows that by now.
+    pub(super) fn repeat_failed_reload(
+        &self,
+        request: &v1::HealthQuestion,
+        sources: &HealthSources,
+    ) {
+        let Some((last, delay)) = self.failed_reload.zip(request.reload_retry_seconds) else {
+            return;
+        };
+        // New files have to wait for their step.
+        let is_due = !self.report.awaits_notification && now().since(last.at).as_secs() >= delay;
+        if is_due && let Err(error) = self.send(OnRotate::Reload, request, &[], sources) {
+            tracing::warn!(%error, "cannot repeat a failed reload");
+        }
+    }
+
+    fn send(
+        &self,
+        how: OnRotate,
+        request: &v1::HealthQuestion,
+        replicas: &[Self],
+        sources: &HealthSources,
+    ) -> Result<(), NotifyError> {
         // The order is not for files that have arrived since, such as half a key pair.
         let assigned = &self.assigned;
         if sources.updater.assignment().find(assigned.id) != Some(assigned) {

@@ -36,6 +36,8 @@ pub(super) struct Replica {
     pub(super) assigned: AssignedTask,
     /// The notification that it waits for, and is ready for.
     pub(super) due_notification: Option<OnRotate>,
+    /// Keyhole's last reload, if the unit's last reload has failed.
+    pub(super) failed_reload: Option<LastReload>,
 }
 
 impl Replica {
@@ -228,6 +230,7 @@ impl<'a> ReplicaSearch<'a> {
             report,
             assigned: assigned.clone(),
             due_notification: None,
+            failed_reload,
         };
         // The history knows neither of a failed reload, nor of a version that a program has read by itself.
         let last_change = self.sources.notifier.history.last(task.id).and_then(|last| last.change);

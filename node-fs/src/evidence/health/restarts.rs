@@ -91,6 +91,9 @@ impl RestartOrders {
         platforms: &mut Platforms,
         sources: &HealthSources,
     ) -> Vec<v1::FailedOrder> {
+        for replica in replicas {
+            replica.repeat_failed_reload(request, sources);
+        }
         let mut failed_orders = Vec::new();
         for order in &request.orders {
             let is_target =
