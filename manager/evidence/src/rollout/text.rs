@@ -143,7 +143,11 @@ impl<'a> Report<'a> {
     fn left_out(&self) -> impl Iterator<Item = &'a Replica> {
         let judge = self.judge;
         judge.needing_update().filter(move |replica| {
-            !judge.can_update(replica) || (judge.service.spec.restarts() && replica.stays_unknown())
+            // A unit has no health while its step stops it, which may take minutes.
+            let is_stopping = replica.id.platform == Platform::Unit
+                && judge.rollout.progress.steps.iter().any(|step| step.replica == replica.id);
+            let is_unknown = replica.stays_unknown() && !is_stopping;
+            !judge.can_update(replica) || (judge.service.spec.restarts() && is_unknown)
         })
     }
 

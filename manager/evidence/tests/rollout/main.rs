@@ -205,6 +205,23 @@ fn a_replica_that_stays_unknown_is_reported_and_restarts_once_it_is_known() {
 }
 
 #[test]
+fn a_unit_that_stops_slowly_is_reported_only_when_its_step_is_late() {
+    let mut world = World::new(Platform::Unit, "restart");
+    world.rotate(Value::Good);
+    world.wait(1);
+    let step = world.rollout().unwrap().progress.steps[0].clone();
+    // Its node has begun the restart.
+    world.orders.push((step.replica.run.clone(), step.change));
+    let stopping = world.apps.iter_mut().find(|app| app.id == step.replica).unwrap();
+    stopping.unknown_since = Some(world.now);
+
+    world.wait(90);
+    assert_eq!((world.restart_warning(), world.problem(ProblemKind::Restart)), (None, None));
+    world.wait(300);
+    assert!(world.problem(ProblemKind::Restart).unwrap().text.contains("is late"));
+}
+
+#[test]
 fn a_failure_outlasts_the_rollback_until_the_replica_has_been_healthy_for_a_minute() {
     let mut world = World::new(Platform::Process, "signal:HUP");
     world.rotate(Value::Good);
