@@ -3,7 +3,7 @@
 use std::fs::{self, File};
 use std::time::SystemTime;
 
-use keyhole_tests::{Cluster, plain_command};
+use keyhole_tests::{Cluster, plain_command, wait};
 
 use crate::status::DAY;
 
@@ -31,7 +31,11 @@ fn a_lasting_copy_renews_itself_and_no_renewal_cuts_off_or_hides_another() {
     assert!(!is_listed());
     let path = dir.join("laptop/operator.toml");
     let before = fs::read(&path).unwrap();
-    run("laptop", "secret ls");
+    // Just after a renewal, a command may still have read the file that was replaced.
+    wait::until("the older copy to be noticed", || {
+        run("laptop", "secret ls");
+        if is_listed() { Ok(()) } else { Err("it is not listed".to_owned()) }
+    });
     run("job", "operator renew");
     assert!(is_listed() && fs::read(&path).unwrap() == before);
 

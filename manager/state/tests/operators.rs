@@ -291,6 +291,19 @@ fn internal_commands_are_denied_even_to_admins() {
 
 /// A manager that has not yet applied the removal may still forward the command.
 #[test]
+fn a_command_that_overlaps_a_renewal_is_no_older_copy() {
+    let mut cluster = Cluster::new();
+    cluster.run_ok(LOCAL, Command::RaiseLevel { level: 4, members: [1].into() });
+    // Its newest certificate was issued in second 40.
+    let is_copy_at = |second: u64| {
+        let seen_at = Timestamp(second * 1_000_000_000);
+        let presented = CredentialCopy { not_after: 90, ca_number: 0, seen_at };
+        cluster.state.is_unrecorded_copy(operator(22), presented)
+    };
+    assert_eq!([40, 45, 46].map(is_copy_at), [false, false, true]);
+}
+
+#[test]
 fn a_removed_operator_creates_no_secret() {
     let mut cluster = Cluster::new();
     cluster.run_ok(as_operator(12), create(8, "before"));

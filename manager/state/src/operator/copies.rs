@@ -12,6 +12,8 @@ use crate::{Outcome, Rejection, RowKey, State};
 const COPY_TIMEOUT: Duration = Duration::from_hours(30 * 24);
 /// The same copy is recorded again only after this time.
 const RECORD_INTERVAL: Duration = Duration::from_hours(24);
+/// A command that began before a renewal may present the replaced certificate this much later.
+const RENEWAL_OVERLAP_SECONDS: u64 = 5;
 /// Pipelines share an operator, and some run only once a week.
 const PIPELINE_TIMEOUT: Duration = Duration::from_hours(8 * 24);
 
@@ -45,6 +47,9 @@ impl State {
         let Some(operator) = self.operators.get(&id) else { return false };
         let is_superseded = presented.not_after < operator.not_after
             || Some(presented.ca_number) < operator.renewed_for_ca;
+        let renewed_at = operator.not_after.saturating_sub(operator.seconds);
+        let may_be_same_file =
+            presented.seen_at.as_secs().abs_diff(renewed_at) <= RENEWAL_OVERLAP_SECONDS;
         let is_news = operator.copy_in_use(presented.seen_at).is_none_or(|recorded| {
             let is_due = presented.seen_at.since(recorded.seen_at) >= RECORD_INTERVAL;
             !recorded.is_as_old_as(&presented) || (is_due && presented.is_as_old_as(&recorded))
@@ -53,6 +58,7 @@ impl State {
         self.level >= min_level::OPERATOR_COPIES
             && operator.role != Role::Rotator
             && is_superseded
+            && !may_be_same_file
             && is_news
     }
 
