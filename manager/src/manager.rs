@@ -678,6 +678,7 @@ impl Manager {
         self.drop_stale_keys();
         self.work_due.send_replace(());
         loop {
+            self.sessions.set_cluster_size(self.replica.read(|state| state.nodes().len()));
             match changes.recv().await {
                 Ok(change) => self.handle_change(&change),
                 // This task was too slow and has missed some changes. They may concern any node.

@@ -11,6 +11,7 @@ use std::time::{Duration, Instant};
 
 use keyhole_domain::{Assignment, GrantId, NodeId, Revision, Selection, TaskId, Version};
 use keyhole_proto::v1;
+use keyhole_wire::cluster_size::ClusterSize;
 use parking_lot::{Mutex, MutexGuard};
 use tokio::sync::{Notify, watch};
 
@@ -50,6 +51,8 @@ struct Table {
     next: u64,
     /// The revision of the last applied change.
     latest: Revision,
+    /// The size that the streams announce.
+    cluster_size: ClusterSize,
     sessions: BTreeMap<NodeId, Session>,
     /// The last refusal of each node's clone.
     clones: BTreeMap<NodeId, (Instant, v1::RefusedClone)>,
@@ -242,6 +245,20 @@ impl NodeSessions {
         }
         drop(table);
         self.notify_watchers();
+    }
+
+    /// Wakes all streams if their nodes have to learn this number of nodes.
+    pub fn set_cluster_size(&self, nodes: usize) {
+        let actual = ClusterSize { nodes: u32::try_from(nodes).unwrap_or(u32::MAX) };
+        let mut table = self.table();
+        if table.cluster_size.is_outdated_by(actual) {
+            table.cluster_size = actual;
+            table.sessions.values().for_each(|session| session.wake.notify_one());
+        }
+    }
+
+    pub fn cluster_size(&self) -> ClusterSize {
+        self.table().cluster_size
     }
 
     /// Called when a node reports the revision that it shows to its tasks.

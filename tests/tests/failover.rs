@@ -3,6 +3,7 @@
 
 use std::time::{Duration, Instant};
 
+use keyhole_tests::fake_node::FakeNode;
 use keyhole_tests::{Cluster, wait};
 use rustix::process::Signal;
 
@@ -133,6 +134,49 @@ fn nodes_fail_over_from_a_hung_manager_within_a_second_and_fail_back() {
         all[all.len() / 2],
         Duration::from_millis(1500),
     );
+}
+
+/// A connected node learns that its cluster has become large, and then pings less often.
+#[test]
+#[ignore = "needs root"]
+fn a_node_of_a_large_cluster_gives_a_silent_manager_some_seconds() {
+    let mut managers = Cluster::start_many(3);
+    let token = managers[0].node_token();
+    let runtime = tokio::runtime::Runtime::new().unwrap();
+    let join = |number| {
+        runtime
+            .block_on(FakeNode::join(managers[0].address(), &token, &format!("n{number}")))
+            .unwrap();
+    };
+    (1..100).for_each(join);
+    let mut node = managers[0].node();
+    node.ok(["node", "status", "--wait"]);
+    let mut streams = || node.supervisor().log().matches("stream of assignments open").count();
+    let before = streams();
+    join(100);
+    wait::until(
+        "a new stream",
+        || if streams() > before { Ok(()) } else { Err("none".to_owned()) },
+    );
+
+    let earlier_log = node.supervisor().log().len();
+    let current = || node.ok(["node", "status", "--format", "{{.Manager}}"]).trim().to_owned();
+    let silent = wait::until("its manager", || {
+        let address = current();
+        managers.iter().position(|manager| manager.address().to_string() == address).ok_or(address)
+    });
+    let started = Instant::now();
+    managers[silent].manager().signal(Signal::STOP);
+    wait::until("the node to leave it", || match current() {
+        address if address == managers[silent].address().to_string() => Err(address),
+        _ => Ok(()),
+    });
+    let took = started.elapsed();
+    // On a busy machine, the node may have been about to change its manager anyway.
+    let has_timed_out =
+        node.supervisor().log()[earlier_log..].contains("cannot receive assignments");
+    assert!(took > Duration::from_millis(1500) || !has_timed_out, "{took:?}");
+    wait::assert_time_in_soak("leaving a silent manager", took, Duration::from_secs(5));
 }
 
 /// G20: a manager without a quorum does not hear about revocations. So it sends its nodes to other

@@ -176,6 +176,7 @@ fn chunk() -> v1::AssignmentPart {
         managers: vec!["127.0.0.1:7070".into()],
         changed_grants: vec![v1::ChangedGrantsRecord { task: "w".repeat(25), grants: vec![grant] }],
         ca: vec![10; 20].into(),
+        cluster_size: None,
         revoked: Vec::new(),
         question: None,
         hostname: String::new(),

@@ -7,6 +7,7 @@
 //! values in plaintext are only ever in [`keyhole_secmem::SecretBytes`].
 
 pub mod chain;
+pub mod cluster_size;
 pub mod format;
 pub mod http;
 pub mod http2;

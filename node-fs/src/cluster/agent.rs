@@ -8,7 +8,7 @@
 
 mod assembly;
 mod backoff;
-mod failover;
+pub mod failover;
 mod session;
 mod task_calls;
 mod unknown_services;
@@ -23,8 +23,7 @@ use keyhole_wire::tls::ConnectError;
 use tokio::sync::{mpsc, oneshot, watch};
 
 pub use assembly::{StreamError, decode_stream};
-use backoff::Backoff;
-use failover::{SilenceLimits, addresses};
+use failover::{Failover, addresses};
 use session::SessionEnd;
 use task_calls::PendingTaskCalls;
 
@@ -266,7 +265,7 @@ pub struct Agent {
     run: u64,
     /// Whether a manager has reported that another process with this identity is connected.
     suspected: bool,
-    silence_limits: SilenceLimits,
+    failover: Failover,
     task_calls: PendingTaskCalls,
     /// The head of the audit log, to be reported to a manager.
     audit_head: watch::Receiver<ChainHead>,
@@ -322,7 +321,7 @@ pub fn agent(
         hostname,
         run,
         suspected: false,
-        silence_limits: SilenceLimits::default(),
+        failover: Failover::default(),
         task_calls,
         audit_head: audit.head(),
         reads: audit.reads(),
@@ -348,7 +347,6 @@ pub fn agent(
 impl Agent {
     /// Keeps a stream of assignments open until this worker exits.
     pub async fn run(mut self) {
-        let mut backoff = Backoff::default();
         let mut last = None;
         // The previous worker's assignment may still contain tasks that have ended. `detach` drops
         // the values of these tasks.
@@ -359,7 +357,7 @@ impl Agent {
             let (served, error) = match failover::next(&manager_addrs, last.as_deref()) {
                 Some(addr) => {
                     let SessionEnd { last_addr, served, error } = self.session(addr).await;
-                    self.silence_limits.on_stream_closed(&last_addr, started.elapsed());
+                    self.failover.on_stream_closed(&last_addr, started.elapsed());
                     last = Some(last_addr);
                     (served, error)
                 }
@@ -381,10 +379,8 @@ impl Agent {
                 return;
             }
 
-            if served {
-                backoff.reset();
-            }
-            if self.pause(backoff.next()).await.is_err() {
+            let delay = self.failover.retry_delay(served);
+            if self.pause(delay).await.is_err() {
                 return;
             }
         }

@@ -12,6 +12,7 @@ use keyhole_domain::{
 };
 use keyhole_proto::v1;
 use keyhole_state::{Cluster, SealedValue, State};
+use keyhole_wire::cluster_size::ClusterSize;
 use keyhole_wire::records::{grant_record, task_record, value_ref};
 use keyhole_wire::seal::StreamSealer;
 use tonic::Status;
@@ -32,6 +33,8 @@ pub(super) struct AssignmentChange {
     pub(super) managers: Vec<String>,
     /// The id of the root CA's key, unless the node already has it.
     pub(super) ca: Option<Vec<u8>>,
+    /// `None` if the node already has it.
+    pub(super) cluster_size: Option<ClusterSize>,
 }
 
 impl AssignmentChange {
@@ -58,6 +61,7 @@ impl AssignmentChange {
             revoked: revoked_since(state, node, before.map(|before| before.revision)),
             managers: members.map(|member| member.address.clone()).collect(),
             ca: None,
+            cluster_size: None,
             cluster: cluster.clone(),
             assignment: Arc::new(assignment),
             delta,
@@ -112,13 +116,14 @@ impl AssignmentChunks {
         if self.done {
             return Ok(None);
         }
-        let AssignmentChange { delta, managers, ca, .. } = &mut self.change;
+        let AssignmentChange { delta, managers, ca, cluster_size, .. } = &mut self.change;
         let mut chunk = v1::AssignmentPart {
             applies_to: delta.applies_to.map(revision_out),
             results_in: Some(revision_out(delta.results_in)),
             enc: std::mem::take(&mut self.enc).into(),
             managers: std::mem::take(managers),
             ca: ca.take().unwrap_or_default().into(),
+            cluster_size: cluster_size.take().map(|size| size.nodes),
             removed_tasks: std::mem::take(&mut delta.removed)
                 .iter()
                 .map(TaskId::to_string)

@@ -12,6 +12,7 @@ use std::time::Duration;
 use keyhole_domain::{Assignment, NodeId};
 use keyhole_proto::v1;
 use keyhole_state::Command;
+use keyhole_wire::cluster_size::ClusterSize;
 use keyhole_wire::seal::StreamSealer;
 use keyhole_wire::tls::key_id;
 use tokio::sync::mpsc;
@@ -45,6 +46,8 @@ pub(super) struct NodeStream {
     managers: Vec<String>,
     /// The number of the root CA whose key id was last sent to the node.
     ca: Option<u32>,
+    /// The size that was last sent to the node.
+    cluster_size: Option<ClusterSize>,
 }
 
 enum StreamEnd {
@@ -78,6 +81,7 @@ impl NodeStream {
             sent: None,
             managers: Vec::new(),
             ca: None,
+            cluster_size: None,
         }
     }
 
@@ -170,11 +174,17 @@ impl NodeStream {
         } else {
             self.managers.clone_from(&change.managers);
         }
+        let cluster_size = Some(self.manager.sessions.cluster_size());
+        if self.cluster_size != cluster_size {
+            self.cluster_size = cluster_size;
+            change.cluster_size = cluster_size;
+        }
 
         if change.delta.is_empty()
             && change.revoked.is_empty()
             && change.managers.is_empty()
             && change.ca.is_none()
+            && change.cluster_size.is_none()
         {
             self.session.finish(wanted, revision, None);
             return Ok(());

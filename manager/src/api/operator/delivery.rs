@@ -25,7 +25,7 @@ use crate::status::{invalid, rejected};
 
 /// The shortest time between two reports to the operator, except for the last one.
 const REPORT_INTERVAL: Duration = Duration::from_millis(100);
-/// A node that has lost its manager normally finds another one in this time.
+/// A node that has lost its manager normally finds another one in this time, once it has called.
 const RECONNECT_TIMEOUT: Duration = Duration::from_secs(3);
 /// How many reports may wait to be sent to the operator.
 const IN_FLIGHT: usize = 4;
@@ -90,7 +90,8 @@ async fn stream_progress(
     let mut total = pending.len();
     let mut remote =
         RemoteDelivery::watch(manager, revision, pending.iter().map(|(node, _)| *node));
-    let reconnect_deadline = Instant::now() + RECONNECT_TIMEOUT;
+    let reconnect_deadline =
+        Instant::now() + RECONNECT_TIMEOUT + manager.sessions.cluster_size().reconnect_spread();
     let mut next_report = Instant::now();
     let mut last_report = None;
     loop {

@@ -24,13 +24,16 @@ impl Backoff {
 
     /// The next pause. Half of its length is fixed, and the rest is random.
     pub(super) fn next(&mut self) -> Duration {
-        let mut random = [0];
-        // If the kernel gives no random bytes, take the longest possible pause.
-        let jitter = getrandom::fill(&mut random).map_or(255, |()| u32::from(random[0]));
-        let pause = self.next / 2 + self.next * jitter / 510;
+        let pause = self.next / 2 + jitter(self.next / 2);
         self.next = (self.next * 2).min(MAX_DELAY);
         pause
     }
+}
+
+/// A random time up to `limit`.
+pub(super) fn jitter(limit: Duration) -> Duration {
+    // If the kernel gives no random bytes, take the longest time.
+    limit * getrandom::u32().unwrap_or(u32::MAX) / u32::MAX
 }
 
 #[cfg(test)]

@@ -1,5 +1,5 @@
-//! Chooses the manager that a node calls. Also decides how long a manager may be silent before the
-//! node leaves this manager.
+//! Decides which manager a node calls and when, and how long that manager may be silent. The
+//! simulated nodes of the benchmark follow the same rules.
 //!
 //! Invariant: each node has its own order of managers, which depends only on the node's id and the
 //! managers' addresses.
@@ -9,11 +9,26 @@ use std::hash::{DefaultHasher, Hash, Hasher};
 use std::time::Duration;
 
 use keyhole_domain::NodeId;
+use keyhole_wire::cluster_size::ClusterSize;
 use keyhole_wire::tls::Timeouts;
+use tokio::time::Instant;
 
+use super::backoff::{Backoff, jitter};
+
+/// How long a manager may take to open a stream. The manager may first have to wait until its own
+/// state has the revision that this node has seen.
+pub const OPEN_TIMEOUT: Duration = Duration::from_secs(20);
+/// How long a manager may take to open another stream. This time is short, because the node already
+/// has a working stream, which has to wait.
+pub const SWITCH_TIMEOUT: Duration = Duration::from_secs(2);
+/// The shortest time between two attempts to switch to a better stream. Jitter adds up to as much
+/// again, or all nodes would return to a manager at the same moment.
+const SWITCH_INTERVAL: Duration = Duration::from_secs(10);
 /// How long a manager may be silent if the node knows other managers. With this limit, a node
 /// connects to another manager about one second after it has lost a manager.
 const QUICK_SILENCE_TIMEOUT: Duration = Duration::from_millis(500);
+/// The same in a large cluster, whose managers would otherwise spend whole cores on pings.
+const LARGE_CLUSTER_SILENCE_TIMEOUT: Duration = Duration::from_secs(3);
 /// The longest time that a manager may be silent. This limit applies if the node knows only one
 /// manager. It also applies to a manager whose streams have ended early several times.
 const MAX_SILENCE_TIMEOUT: Duration = Duration::from_secs(5);
@@ -26,7 +41,7 @@ const STABLE_STREAM_DELAY: Duration = Duration::from_secs(60);
 ///
 /// Each node has its own order (rendezvous hashing). So the nodes spread over the managers. When a
 /// manager is lost, its nodes spread over the remaining managers.
-pub(super) fn addresses(node: &NodeId, managers: &[String], configured: &[String]) -> Vec<String> {
+pub fn addresses(node: &NodeId, managers: &[String], configured: &[String]) -> Vec<String> {
     let mut addrs = managers.to_vec();
     addrs.sort_by_cached_key(|manager| {
         let mut hasher = DefaultHasher::new();
@@ -38,53 +53,111 @@ pub(super) fn addresses(node: &NodeId, managers: &[String], configured: &[String
 }
 
 /// The manager to call next. `last` is the previous manager, which was lost or did not answer.
-pub(super) fn next<'a>(known: &'a [String], last: Option<&str>) -> Option<&'a String> {
+pub fn next<'a>(known: &'a [String], last: Option<&str>) -> Option<&'a String> {
     let at = known.iter().position(|addr| Some(addr.as_str()) == last);
     known.get(at.map_or(0, |at| (at + 1) % known.len()))
 }
 
 /// The managers that the node prefers to the manager at the address `current`, best first.
-pub(super) fn preferred<'a>(known: &'a [String], current: &str) -> &'a [String] {
+fn preferred<'a>(known: &'a [String], current: &str) -> &'a [String] {
     let at = known.iter().position(|addr| addr == current);
     known.get(..at.unwrap_or(known.len())).unwrap_or(known)
 }
 
-/// How long each manager may be silent. Each manager has its own limit. So a long limit for a slow
-/// manager does not apply to the other managers.
-#[derive(Debug, Default)]
-pub(super) struct SilenceLimits {
-    /// The limit for each manager, by the manager's address. A manager without an entry has the
-    /// limit [`QUICK_SILENCE_TIMEOUT`].
+/// What a node has learned about the timing of its calls.
+#[derive(Debug)]
+pub struct Failover {
+    cluster_size: ClusterSize,
+    /// The raised silence limits, by address. A slow manager does not affect the others.
     silence: BTreeMap<String, Duration>,
+    backoff: Backoff,
+    next_switch: Instant,
 }
 
-impl SilenceLimits {
+impl Default for Failover {
+    fn default() -> Self {
+        Self {
+            cluster_size: ClusterSize::default(),
+            silence: BTreeMap::new(),
+            backoff: Backoff::default(),
+            next_switch: Instant::now(),
+        }
+    }
+}
+
+impl Failover {
+    /// A connection cannot change its timeouts, so other ones make a switch due at once.
+    pub fn set_cluster_size(&mut self, size: ClusterSize) {
+        if size.is_large() != self.cluster_size.is_large() {
+            self.next_switch = Instant::now();
+        }
+        self.cluster_size = size;
+    }
+
+    /// The pause before the next call. `was_served` says whether the last one has brought an assignment.
+    pub fn retry_delay(&mut self, was_served: bool) -> Duration {
+        if was_served {
+            self.backoff.reset();
+        }
+        self.backoff.next() + jitter(self.cluster_size.reconnect_spread())
+    }
+
+    /// Must be called when a node without a stream has opened one.
+    pub fn schedule_switch(&mut self) {
+        self.next_switch = Instant::now() + SWITCH_INTERVAL + jitter(SWITCH_INTERVAL);
+    }
+
+    /// When to call [`Self::switch_targets`].
+    pub fn next_switch(&self) -> Instant {
+        self.next_switch
+    }
+
+    /// The managers with which a new stream would be better than the open one, best first. The
+    /// `current` manager is among them if the stream's `timeouts` are out of date.
+    pub fn switch_targets(
+        &mut self,
+        known: &[String],
+        current: &str,
+        timeouts: Timeouts,
+        lasted: Duration,
+    ) -> Vec<String> {
+        self.schedule_switch();
+        self.on_stream_alive(current, lasted);
+        let mut targets = preferred(known, current).to_vec();
+        if self.timeouts(current, known.len()) != timeouts {
+            targets.push(current.to_owned());
+        }
+        targets
+    }
+
     /// Doubles the silence limit of `manager`, or resets it if the stream was stable. Must be
     /// called when a stream with `manager` has ended, or when it could not be opened. `lasted` is
     /// the time since the node called the manager.
-    pub(super) fn on_stream_closed(&mut self, manager: &str, lasted: Duration) {
+    pub fn on_stream_closed(&mut self, manager: &str, lasted: Duration) {
         let longer = (self.silence(manager) * 2).min(MAX_SILENCE_TIMEOUT);
         self.silence.insert(manager.to_owned(), longer);
         self.on_stream_alive(manager, lasted);
     }
 
-    /// Must be called while a stream with `manager` is open. `lasted` is the time since the stream
-    /// was opened. When this time reaches [`STABLE_STREAM_DELAY`], the manager has the limit
-    /// [`QUICK_SILENCE_TIMEOUT`] again.
-    pub(super) fn on_stream_alive(&mut self, manager: &str, lasted: Duration) {
+    fn on_stream_alive(&mut self, manager: &str, lasted: Duration) {
         if lasted >= STABLE_STREAM_DELAY {
             self.silence.remove(manager);
         }
     }
 
     fn silence(&self, manager: &str) -> Duration {
-        self.silence.get(manager).copied().unwrap_or(QUICK_SILENCE_TIMEOUT)
+        let usual = if self.cluster_size.is_large() {
+            LARGE_CLUSTER_SILENCE_TIMEOUT
+        } else {
+            QUICK_SILENCE_TIMEOUT
+        };
+        self.silence.get(manager).map_or(usual, |raised| usual.max(*raised))
     }
 
     /// The timeouts for a connection to `manager`. `managers` is the number of managers that the
     /// node knows. If the node knows only one manager, the timeouts are long, because the node
     /// cannot go to another manager.
-    pub(super) fn timeouts(&self, manager: &str, managers: usize) -> Timeouts {
+    pub fn timeouts(&self, manager: &str, managers: usize) -> Timeouts {
         let silence = if managers > 1 { self.silence(manager) } else { MAX_SILENCE_TIMEOUT };
         // When a manager has been silent for the time `ask`, the node pings the manager. Then the
         // node waits for the time `answer`. It notices a loss only after both times, so `ask` is
@@ -154,42 +227,73 @@ mod tests {
 
     #[test]
     fn a_node_fails_over_within_a_second_unless_earlier_streams_were_short() {
-        let mut silence_limits = SilenceLimits::default();
-        let timeouts = silence_limits.timeouts("a:1", 3);
+        let mut failover = Failover::default();
+        let timeouts = failover.timeouts("a:1", 3);
         assert!(
             timeouts.keepalive_interval + timeouts.keepalive_timeout <= Duration::from_millis(800)
         );
         assert_eq!(
-            silence_limits.timeouts("a:1", 1).keepalive_timeout,
+            failover.timeouts("a:1", 1).keepalive_timeout,
             MAX_SILENCE_TIMEOUT,
             "there is no other"
         );
         for wanted in [1_000, 2_000, 4_000, 5_000, 5_000] {
-            silence_limits.on_stream_closed("a:1", Duration::from_secs(59));
-            let timeouts = silence_limits.timeouts("a:1", 3);
+            failover.on_stream_closed("a:1", Duration::from_secs(59));
+            let timeouts = failover.timeouts("a:1", 3);
             assert_eq!(timeouts.keepalive_timeout, Duration::from_millis(wanted));
             assert!(timeouts.connect <= MAX_SILENCE_TIMEOUT);
         }
-        silence_limits.on_stream_alive("a:1", Duration::from_secs(59));
-        assert_eq!(silence_limits.timeouts("a:1", 2).keepalive_timeout, MAX_SILENCE_TIMEOUT);
-        silence_limits.on_stream_alive("a:1", STABLE_STREAM_DELAY);
-        assert_eq!(silence_limits.timeouts("a:1", 2).keepalive_timeout, QUICK_SILENCE_TIMEOUT);
-        silence_limits.on_stream_closed("a:1", STABLE_STREAM_DELAY);
+        failover.on_stream_alive("a:1", Duration::from_secs(59));
+        assert_eq!(failover.timeouts("a:1", 2).keepalive_timeout, MAX_SILENCE_TIMEOUT);
+        failover.on_stream_alive("a:1", STABLE_STREAM_DELAY);
+        assert_eq!(failover.timeouts("a:1", 2).keepalive_timeout, QUICK_SILENCE_TIMEOUT);
+        failover.on_stream_closed("a:1", STABLE_STREAM_DELAY);
         assert_eq!(
-            silence_limits.timeouts("a:1", 2).keepalive_timeout,
+            failover.timeouts("a:1", 2).keepalive_timeout,
             QUICK_SILENCE_TIMEOUT,
             "it was lost, but had lasted"
         );
     }
 
     #[test]
+    fn a_node_replaces_its_stream_when_the_cluster_becomes_large_or_small() {
+        let known = ["a:1", "b:1", "c:1"].map(str::to_owned);
+        let mut failover = Failover::default();
+        failover.schedule_switch();
+        for (nodes, switches, leaves_after) in
+            [(100, false, 800), (101, true, 4_800), (10_000, false, 4_800), (100, true, 800)]
+        {
+            let before = failover.timeouts("a:1", 3);
+            failover.set_cluster_size(ClusterSize { nodes });
+            assert_eq!(failover.next_switch() <= Instant::now(), switches, "{nodes}");
+            let targets = failover.switch_targets(&known, "a:1", before, Duration::ZERO);
+            assert_eq!(targets, known[..usize::from(switches)], "{nodes}");
+            let Timeouts { keepalive_interval, keepalive_timeout, .. } =
+                failover.timeouts("a:1", 3);
+            assert_eq!((keepalive_interval + keepalive_timeout).as_millis(), leaves_after);
+        }
+    }
+
+    #[test]
+    fn ten_thousand_nodes_do_not_call_at_once() {
+        let mut failover = Failover::default();
+        assert!(failover.retry_delay(true) <= Duration::from_millis(100));
+        failover.set_cluster_size(ClusterSize { nodes: 10_000 });
+        let mut calls_by_second = [0; 6];
+        for _ in 0..10_000 {
+            calls_by_second[failover.retry_delay(true).as_secs() as usize] += 1;
+        }
+        assert!(calls_by_second.iter().all(|calls| *calls < 2_500), "{calls_by_second:?}");
+    }
+
+    #[test]
     fn each_manager_has_its_own_silence_limit() {
-        let mut silence_limits = SilenceLimits::default();
-        silence_limits.on_stream_closed("a:1", Duration::from_secs(3));
-        assert_eq!(silence_limits.timeouts("b:1", 3).keepalive_timeout, QUICK_SILENCE_TIMEOUT);
-        silence_limits.on_stream_closed("b:1", Duration::from_secs(3));
-        silence_limits.on_stream_alive("c:1", STABLE_STREAM_DELAY);
-        let slower = ["a:1", "b:1"].map(|addr| silence_limits.timeouts(addr, 3).keepalive_timeout);
+        let mut failover = Failover::default();
+        failover.on_stream_closed("a:1", Duration::from_secs(3));
+        assert_eq!(failover.timeouts("b:1", 3).keepalive_timeout, QUICK_SILENCE_TIMEOUT);
+        failover.on_stream_closed("b:1", Duration::from_secs(3));
+        failover.on_stream_alive("c:1", STABLE_STREAM_DELAY);
+        let slower = ["a:1", "b:1"].map(|addr| failover.timeouts(addr, 3).keepalive_timeout);
         assert_eq!(slower, [QUICK_SILENCE_TIMEOUT * 2; 2], "each until a stream with it lasts");
     }
 }

@@ -14,6 +14,7 @@ use keyhole_domain::Revision;
 use keyhole_proto::v1;
 use keyhole_proto::v1::dispatch_client::DispatchClient;
 use keyhole_wire::chain::ChainHead;
+use keyhole_wire::cluster_size::ClusterSize;
 use keyhole_wire::records;
 use keyhole_wire::seal::{Protocol, ReceiverKeyPair, SealInfo};
 use keyhole_wire::tls::{
@@ -23,14 +24,15 @@ use tokio::sync::mpsc;
 use tokio::sync::oneshot;
 use tokio::sync::watch::{self, error::RecvError};
 use tokio::task::JoinSet;
-use tokio::time::{MissedTickBehavior, interval, sleep, timeout};
+use tokio::time::{MissedTickBehavior, interval, sleep, sleep_until, timeout};
 use tokio_stream::wrappers::ReceiverStream;
 use tonic::transport::Channel;
 use tonic::{Code, Status, Streaming};
 
 use super::assembly::ChangeAssembly;
+use super::failover::{OPEN_TIMEOUT, SWITCH_TIMEOUT};
 use super::task_calls::{CallOutcome, CallResult, TaskCall, claimed_in};
-use super::{Agent, AgentError, AgentStatus, Request, StopKind, addresses, failover};
+use super::{Agent, AgentError, AgentStatus, Request, StopKind, addresses};
 use crate::cluster::join::Membership;
 use crate::evidence::audit::DailyReads;
 use crate::serve::view_updater::{FilesReport, UpdaterGone, UpdaterHandle};
@@ -38,22 +40,12 @@ use crate::serve::view_updater::{FilesReport, UpdaterGone, UpdaterHandle};
 /// The largest message that the node accepts. The managers split changes into chunks of about 1
 /// MiB, and a single value has at most 500 KiB.
 const MAX_CHUNK_BYTES: usize = 8 << 20;
-/// How long a manager may take to open a stream. The manager may first have to wait until its own
-/// state has the revision that this node has seen.
-const OPEN_TIMEOUT: Duration = Duration::from_secs(20);
 /// The timeout of each call that claims or ends a task, or reports the shown revision.
 const CALL_TIMEOUT: Duration = Duration::from_secs(10);
 /// The pause before the node repeats a call that failed.
 const RETRY_DELAY: Duration = Duration::from_secs(1);
-/// The time between two attempts to return to a preferred manager.
-const FAILBACK_INTERVAL: Duration = Duration::from_secs(10);
-/// Without jitter, all nodes would return at the same moment.
-const FAILBACK_JITTER: Duration = Duration::from_secs(10);
 /// How long tasks keep their files while the node claims them again.
 const HOLD_TIMEOUT: Duration = Duration::from_secs(5);
-/// How long a manager may take to open another stream. This time is short, because the node already
-/// has a working stream, which has to wait.
-const SWITCH_TIMEOUT: Duration = Duration::from_secs(2);
 
 type Client = DispatchClient<Channel>;
 
@@ -158,7 +150,7 @@ impl Agent {
         self.on_stream_open(&link.addr);
 
         let mut calls = BackgroundCalls::default();
-        let mut failback = Box::pin(sleep(failback_delay()));
+        self.failover.schedule_switch();
         let updater = self.updater.clone();
         let mut work = JoinSet::new();
         let mut retry = interval(RETRY_DELAY);
@@ -219,12 +211,13 @@ impl Agent {
                         calls.spawn_connect(self.connector(vec![link.addr.clone()]), &mut work);
                     }
                 }
-                // Try to return to a preferred manager.
-                () = &mut failback => {
-                    failback.set(sleep(failback_delay()));
-                    let preferred = self.preferred(&link);
-                    if !calls.connecting && *served && !preferred.is_empty() {
-                        calls.spawn_connect(self.connector(preferred), &mut work);
+                // Try to return to a preferred manager, or to get other timeouts.
+                () = sleep_until(self.failover.next_switch()), if *served && !calls.connecting => {
+                    let Link { addr, timeouts, since, .. } = &link;
+                    let known = self.managers.borrow().clone();
+                    let targets = self.failover.switch_targets(&known, addr, *timeouts, since.elapsed());
+                    if !targets.is_empty() {
+                        calls.spawn_connect(self.connector(targets), &mut work);
                     }
                 }
             }
@@ -289,26 +282,12 @@ impl Agent {
         }
     }
 
-    /// The managers that the node prefers to the manager of `link`. The manager of `link` is also
-    /// in the list if a new connection to it would have shorter timeouts.
-    fn preferred(&mut self, link: &Link) -> Vec<String> {
-        self.silence_limits.on_stream_alive(&link.addr, link.since.elapsed());
-        let manager_addrs = self.managers.borrow();
-        let mut preferred = failover::preferred(&manager_addrs, &link.addr).to_vec();
-        if self.silence_limits.timeouts(&link.addr, manager_addrs.len()).keepalive_timeout
-            < link.timeouts.keepalive_timeout
-        {
-            preferred.push(link.addr.clone());
-        }
-        preferred
-    }
-
     fn connector(&self, addrs: Vec<String>) -> Connector {
         let managers = self.managers.borrow().len();
         let addrs = addrs
             .into_iter()
             .map(|addr| {
-                let timeouts = self.silence_limits.timeouts(&addr, managers);
+                let timeouts = self.failover.timeouts(&addr, managers);
                 (addr, timeouts)
             })
             .collect();
@@ -363,8 +342,11 @@ impl Agent {
         self.status.send_replace(AgentStatus { manager, ..AgentStatus::default() });
     }
 
-    /// Applies what a chunk says about the managers, the node's hostname and the root CA.
-    fn update_cluster_info(&self, chunk: &v1::AssignmentPart) {
+    /// Applies what a chunk says about the cluster and the node's hostname.
+    fn update_cluster_info(&mut self, chunk: &v1::AssignmentPart) {
+        if let Some(nodes) = chunk.cluster_size {
+            self.failover.set_cluster_size(ClusterSize { nodes });
+        }
         if !chunk.managers.is_empty() {
             let manager_addrs = addresses(&self.membership.node, &chunk.managers, &self.configured);
             self.managers.send_if_modified(|current| {
@@ -504,14 +486,6 @@ fn open_answers(mut client: Client) -> mpsc::Sender<v1::ReadsAnswer> {
         }
     });
     answers
-}
-
-/// The time until the next attempt to return to a preferred manager.
-fn failback_delay() -> Duration {
-    let mut random = [0];
-    // If the kernel gives no random bytes, take the longest time.
-    let jitter = getrandom::fill(&mut random).map_or(255, |()| u32::from(random[0]));
-    FAILBACK_INTERVAL + FAILBACK_JITTER * jitter / 255
 }
 
 /// An attempt to connect to a manager, with the addresses to try.

@@ -1,0 +1,65 @@
+//! The number of nodes, as managers announce it. Nodes pace their pings and reconnections by it (ADR 46).
+//!
+//! Invariant: whatever a manager announces, a node's delays stay within the limits of G17.
+
+use std::time::Duration;
+
+/// Up to this many nodes, their pings and reconnections cost the managers little.
+const MAX_SMALL_CLUSTER: u32 = 100;
+/// About the processor time that a manager needs to admit one node.
+const RECONNECT_INTERVAL: Duration = Duration::from_micros(500);
+const MAX_RECONNECT_DELAY: Duration = Duration::from_secs(5);
+
+/// The default is a small cluster, because managers of earlier releases announce nothing.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
+pub struct ClusterSize {
+    pub nodes: u32,
+}
+
+impl ClusterSize {
+    #[must_use]
+    pub fn is_large(self) -> bool {
+        self.nodes > MAX_SMALL_CLUSTER
+    }
+
+    /// The time over which nodes spread their calls after they have lost a manager.
+    #[must_use]
+    pub fn reconnect_spread(self) -> Duration {
+        (RECONNECT_INTERVAL * self.nodes.saturating_sub(MAX_SMALL_CLUSTER)).min(MAX_RECONNECT_DELAY)
+    }
+
+    /// Whether nodes that know this size have to learn `actual`. That costs a message to each, so a
+    /// machine that comes or goes is usually no reason.
+    #[must_use]
+    pub fn is_outdated_by(self, actual: Self) -> bool {
+        self.is_large() != actual.is_large()
+            || (self.is_large() && self.nodes.abs_diff(actual.nodes) > self.nodes / 4)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn only_a_large_cluster_spreads_its_reconnections_and_within_five_seconds() {
+        let millis = [0, 100, 400, 10_000, u32::MAX]
+            .map(|nodes| ClusterSize { nodes }.reconnect_spread().as_millis());
+        assert_eq!(millis, [0, 0, 150, 4_950, 5_000]);
+    }
+
+    #[test]
+    fn a_cluster_that_grows_and_shrinks_is_announced_rarely() {
+        let mut announced = ClusterSize::default();
+        let mut announcements = 0;
+        for nodes in (0..10_000).chain((0..10_000).rev()) {
+            let actual = ClusterSize { nodes };
+            if announced.is_outdated_by(actual) {
+                announced = actual;
+                announcements += 1;
+            }
+            assert_eq!(announced.is_large(), nodes > 100);
+        }
+        assert!((30..45).contains(&announcements), "{announcements}");
+    }
+}
