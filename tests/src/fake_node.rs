@@ -13,8 +13,12 @@ use keyhole_proto::v1;
 use keyhole_proto::v1::ca_client::CaClient;
 use keyhole_proto::v1::dispatch_client::DispatchClient;
 use keyhole_secmem::SecretBytes;
+use keyhole_wire::cluster_size::ClusterSize;
 use keyhole_wire::seal::{Aad, Protocol, ReceiverKeyPair, SealInfo, StreamOpener};
-use keyhole_wire::tls::{Identity, LiveTls, certificate, connect, connect_unverified};
+use keyhole_wire::tls::{
+    Identity, LiveTls, ManagerConnection, Timeouts, certificate, connect, connect_manager,
+    connect_unverified,
+};
 use keyhole_wire::token::JoinToken;
 use tokio::sync::mpsc;
 use tokio_stream::wrappers::ReceiverStream;
@@ -106,23 +110,22 @@ impl FakeNode {
         for service in services {
             live.push(claim(&mut api, service).await?);
         }
-        self.assignments((api, exporter), live, None, manager).await
+        self.assignments((api, exporter), StreamPosition { live, last: None }, manager).await
     }
 
-    /// Connects again and asks for the files of the tasks of an earlier stream.
-    pub async fn reconnect(
+    /// Connects to any manager, as a real node does.
+    pub async fn dial(&self, address: &str, timeouts: Timeouts) -> Result<ManagerConnection> {
+        Ok(connect_manager(address, &self.live, timeouts).await?)
+    }
+
+    /// Asks for the files of the tasks of an earlier stream.
+    pub async fn resume(
         &self,
-        earlier: AssignmentStream,
-        manager: &str,
+        connection: ManagerConnection,
+        position: StreamPosition,
     ) -> Result<(AssignmentStream, AssignmentUpdate)> {
-        self.assignments(self.connect().await?, earlier.live, earlier.last, manager).await
-    }
-
-    /// Reports that the node shows the last change of this stream.
-    pub async fn confirm(&self, stream: &AssignmentStream) -> Result<()> {
-        let (mut api, _) = self.connect().await?;
-        api.report(v1::ReportRequest { revision: stream.last, ..Default::default() }).await?;
-        Ok(())
+        let ManagerConnection { channel, exporter, manager } = connection;
+        self.assignments((DispatchClient::new(channel), exporter), position, &manager.id).await
     }
 
     async fn connect(&self) -> Result<Connection> {
@@ -133,15 +136,14 @@ impl FakeNode {
     async fn assignments(
         &self,
         (mut api, exporter): Connection,
-        live: Vec<String>,
-        last: Option<v1::RevisionRef>,
+        position: StreamPosition,
         manager: &str,
     ) -> Result<(AssignmentStream, AssignmentUpdate)> {
         let keys = ReceiverKeyPair::generate()?;
         let request = v1::AssignmentsRequest {
             stream_key: keys.public().as_bytes().to_vec().into(),
-            last,
-            live: live.clone(),
+            last: position.last,
+            live: position.live.clone(),
             answers: true,
             ..Default::default()
         };
@@ -149,8 +151,20 @@ impl FakeNode {
         let info = SealInfo::new(Protocol::ManagerToNode, &self.cluster, manager, &self.id)
             .exporter(&exporter);
         let (answers, receiver) = mpsc::channel(4);
-        tokio::spawn(async move { api.tell_reads(ReceiverStream::new(receiver)).await.map(drop) });
-        let mut stream = AssignmentStream { chunks, answers, keys, info, opener: None, live, last };
+        let mut answering = api.clone();
+        tokio::spawn(
+            async move { answering.tell_reads(ReceiverStream::new(receiver)).await.map(drop) },
+        );
+        let mut stream = AssignmentStream {
+            api,
+            chunks,
+            answers,
+            keys,
+            info,
+            opener: None,
+            position,
+            version: 1,
+        };
         let first = stream.next().await?;
         Ok((stream, first))
     }
@@ -163,25 +177,46 @@ pub struct AssignmentUpdate {
     pub tasks: Vec<v1::AssignedTaskRecord>,
     /// The new values in plaintext, by secret and version.
     pub values: BTreeMap<(String, u64), Vec<u8>>,
+    pub cluster_size: Option<ClusterSize>,
 }
 
-/// The open stream on which a manager sends a node's assignments.
-#[derive(Debug)]
-pub struct AssignmentStream {
-    chunks: tonic::Streaming<v1::AssignmentPart>,
-    answers: mpsc::Sender<v1::ReadsAnswer>,
-    keys: ReceiverKeyPair,
-    info: SealInfo,
-    opener: Option<StreamOpener>,
+/// What a node takes from one stream to the next.
+#[derive(Debug, Clone)]
+pub struct StreamPosition {
     /// The ids of the node's tasks.
     live: Vec<String>,
     /// The revision of the last change.
     last: Option<v1::RevisionRef>,
 }
 
+/// The open stream on which a manager sends a node's assignments.
+#[derive(Debug)]
+pub struct AssignmentStream {
+    api: DispatchClient<Channel>,
+    chunks: tonic::Streaming<v1::AssignmentPart>,
+    answers: mpsc::Sender<v1::ReadsAnswer>,
+    keys: ReceiverKeyPair,
+    info: SealInfo,
+    opener: Option<StreamOpener>,
+    /// The version of the last value.
+    version: u64,
+    position: StreamPosition,
+}
+
 impl AssignmentStream {
+    pub fn position(&self) -> StreamPosition {
+        self.position.clone()
+    }
+
+    /// Reports that the node shows the last change.
+    pub async fn confirm(&mut self) -> Result<()> {
+        let revision = self.position.last;
+        self.api.report(v1::ReportRequest { revision, ..Default::default() }).await?;
+        Ok(())
+    }
+
     /// Waits for the next change and reads all its chunks. Meanwhile, it answers each poll for
-    /// reads with the claim that `cat` has read version 1 in every task.
+    /// reads with the claim that `cat` has read the last value in every task.
     pub async fn next(&mut self) -> Result<AssignmentUpdate> {
         let mut assigned = AssignmentUpdate::default();
         loop {
@@ -203,11 +238,15 @@ impl AssignmentStream {
                     .number(revision.incarnation)
                     .number(revision.index);
                 let opened = opener.open(&aad, &record.ciphertext)?;
+                self.version = key.version;
                 assigned.values.insert((key.secret, key.version), opened.as_slice().to_vec());
             }
             assigned.tasks.extend(chunk.tasks);
+            if let Some(nodes) = chunk.cluster_size {
+                assigned.cluster_size = Some(ClusterSize { nodes });
+            }
             if !chunk.more {
-                self.last = Some(revision);
+                self.position.last = Some(revision);
                 return Ok(assigned);
             }
         }
@@ -227,18 +266,19 @@ impl AssignmentStream {
         self.answers.send(answer).await.context("the manager takes no answers")
     }
 
-    /// The answer that `cat` has read version 1 in every task.
+    /// The answer that `cat` has read the last value in every task.
     pub fn usual_answer(&self, question: &v1::ReadsQuestion) -> v1::ReadsAnswer {
         let reads = self
+            .position
             .live
             .iter()
             .map(|task| v1::SecretReads {
                 task: task.clone(),
                 secret: question.secret.clone(),
-                version: 1,
+                version: self.version,
                 at: 1,
                 program: "cat".to_owned(),
-                shown: vec![1],
+                shown: vec![self.version],
                 checked: true,
                 ..Default::default()
             })

@@ -50,8 +50,8 @@ fn a_task_is_unknown_unless_its_report_arrives_whole_and_in_time() {
     let stream = runtime.block_on(async {
         let operator = Operator::connect(first.socket()).await.unwrap();
         let node = FakeNode::join(first.address(), &token, "alpha").await.unwrap();
-        let (stream, _) = node.open(&["web"], operator.manager()).await.unwrap();
-        node.confirm(&stream).await.unwrap();
+        let (mut stream, _) = node.open(&["web"], operator.manager()).await.unwrap();
+        stream.confirm().await.unwrap();
         stream
     });
     let (fate, receiver) = watch::channel(Fate::Delivered);

@@ -1,39 +1,49 @@
-//! Part f of the benchmark. Measures one manager with 10,000 nodes. Each node has one task, and
-//! receives its assignments over TLS 1.3. Then the manager is restarted, and all nodes come back.
+//! Part f of the benchmark. Measures three managers with 10,000 [simulated nodes](crate::crowd): when
+//! idle, for a rotation, after the loss of one manager, and after a restart of all.
 //!
-//! Invariant: the manager sees no difference from real nodes. Each node joins with the token, has
-//! its own certificate, and decrypts the values that it gets. Only the later work of a node is left
-//! out, such as its mount.
+//! The nodes share the processors with the managers, so each figure has the processor time of both.
 
-use std::net::SocketAddr;
-use std::sync::Arc;
+use std::thread::sleep;
 use std::time::{Duration, Instant};
 
 use keyhole_proto::v1;
-use keyhole_tests::Cluster;
-use keyhole_tests::fake_node::{AssignmentStream, AssignmentUpdate, FakeNode};
 use keyhole_tests::operator::Operator;
-use rustix::process::Signal;
+use keyhole_tests::{Cluster, plain_command, run};
+use rustix::process::{Resource, Rlimit, Signal, getpid, getrlimit, setrlimit};
 use tokio::runtime::Runtime;
-use tokio::sync::{Semaphore, watch};
-use tokio::task::JoinSet;
 
+use crate::crowd::Crowd;
 use crate::figure::{Aim, Figure, median, quantile};
-use crate::resources::{cpu_time, memory};
+use crate::resources::{cpu_time, memory, timed};
 
 const NODES: usize = 10_000;
-/// How many nodes join or connect at the same time. A manager accepts only a limited number of
-/// connections without a certificate, and this number is below the limit.
-const CONCURRENCY: usize = 64;
 const VALUE: [u8; 1024] = [b'k'; 1024];
-/// How often the manager is asked what all nodes have read.
+const IDLE_INTERVAL: Duration = Duration::from_secs(10);
+/// The revocation begins this long after a manager's death, when its nodes are calling the others.
+const REVOCATION_DELAY: Duration = Duration::from_millis(200);
+/// How often the managers are asked what all nodes have read.
 const STATUS_REQUESTS: usize = 5;
 
-/// A connected node, and the milliseconds that it needed to connect and get its files.
-struct Connected {
-    member: FakeNode,
-    stream: AssignmentStream,
-    took: f64,
+struct Fleet {
+    /// Dropped first, which ends the nodes.
+    runtime: Runtime,
+    managers: Vec<Cluster>,
+    crowd: Crowd,
+    nodes: usize,
+}
+
+/// Counters at one moment. Times are processor seconds.
+struct Sample {
+    at: Instant,
+    manager_time: f64,
+    node_time: f64,
+    lost_streams: usize,
+}
+
+#[derive(Clone, Copy, PartialEq)]
+enum Victim {
+    Follower,
+    Leader,
 }
 
 pub(crate) fn measure() -> Vec<Figure> {
@@ -41,187 +51,173 @@ pub(crate) fn measure() -> Vec<Figure> {
         Ok(number) => number.parse().expect("KEYHOLE_BENCH_NODES is a number of nodes"),
         Err(_) => NODES,
     };
-    raise_fd_limit();
-    let mut cluster = Cluster::start();
-    let runtime = Runtime::new().expect("a runtime");
-    let operator = runtime.block_on(Operator::connect(cluster.socket())).expect("it serves");
-    runtime.block_on(async {
-        operator.create("pw", &VALUE).await.expect("a new secret");
-        let grants = [("pw".to_owned(), "pw".to_owned(), 0)];
-        operator.service("web", &grants).await.expect("a new service");
-    });
-    let started = Instant::now();
-    let members = runtime.block_on(join(cluster.address(), &cluster.node_token(), nodes));
-    let joined = started.elapsed().as_secs_f64();
-    let before = memory(cluster.manager().pid());
-    let started = Instant::now();
-    let connected = runtime.block_on(connect(members, operator.manager()));
-    let all = started.elapsed().as_secs_f64();
-    let after = memory(cluster.manager().pid());
-    let took: Vec<f64> = connected.iter().map(|node| node.took).collect();
-    let (reached, connected) = runtime.block_on(rotate(&operator, connected));
-    let (status_latency, connected) = runtime.block_on(status(&operator, connected));
-    let pages =
-        crate::pages::measure('f', &cluster, &["/nodes", "/search?q=load", "/services/web"]);
-    let started = Instant::now();
-    cluster.restart(Signal::TERM);
-    let serves = started.elapsed().as_secs_f64();
-    let reconnected = runtime.block_on(reconnect(connected, operator.manager()));
-    let back = started.elapsed().as_secs_f64();
-    let used = cpu_time(cluster.manager().pid()) / 1e3;
-    let reconnected: Vec<f64> = reconnected.iter().map(|node| node.took).collect();
-    let count = nodes as f64;
-    let name = |what: &str| format!("{nodes} nodes: {what}");
-    vec![
-        Figure::new('f', name("until all have their files"), all, "s")
-            .with("each, median ms", median(&took))
-            .with("99 %", quantile(&took, 0.99))
-            .with("joining before that s", joined),
-        Figure::new(
-            'f',
-            name("manager's memory for each"),
-            (after.rss - before.rss) * 1024.0 / count,
-            "KiB",
-        )
-        .with("manager's RSS MiB", after.rss),
-        Figure::new('f', name("until the last has a rotation"), quantile(&reached, 1.0), "ms")
-            .with("median", median(&reached))
-            .with("first", quantile(&reached, 0.0)),
-        Figure::new(
-            'f',
-            name("until 'secret status' knows what each has read"),
-            median(&status_latency),
-            "ms",
-        )
-        .aim(Aim::AtMost(1000.0))
-        .with("worst", quantile(&status_latency, 1.0)),
-        Figure::new('f', name("all are back after the manager's restart"), back, "s")
-            .aim(Aim::AtMost(8.0))
-            .with("until the manager serves s", serves)
-            .with("each node, median ms", median(&reconnected))
-            .with("processor time of the manager s", used),
-        pages,
-    ]
-}
-
-/// Raises the limit for open files. In this process, each node needs a descriptor, and the usual
-/// limit is too low.
-fn raise_fd_limit() {
-    use rustix::process::{Resource, Rlimit, getrlimit, setrlimit};
+    // Each node needs a descriptor in this process.
     let Rlimit { maximum, .. } = getrlimit(Resource::Nofile);
     let raised = setrlimit(Resource::Nofile, Rlimit { current: maximum, maximum });
     raised.expect("up to the maximum anybody may");
+
+    let mut fleet = Fleet::new(nodes);
+    vec![
+        fleet.start_nodes(),
+        fleet.idle(),
+        fleet.rotate(),
+        fleet.ask_for_reads(),
+        crate::pages::measure(
+            'f',
+            &fleet.managers[0],
+            &["/nodes", "/search?q=load", "/services/web"],
+        ),
+        fleet.kill(Victim::Follower),
+        fleet.kill(Victim::Leader),
+        fleet.restart_all(),
+    ]
 }
 
-async fn join(address: SocketAddr, token: &str, nodes: usize) -> Vec<FakeNode> {
-    let permits = Arc::new(Semaphore::new(CONCURRENCY));
-    let token = Arc::<str>::from(token);
-    let mut joining = JoinSet::new();
-    for number in 0..nodes {
-        let permits = permits.clone();
-        let token = token.clone();
-        joining.spawn(async move {
-            let _permit = permits.acquire().await.expect("it is open");
-            FakeNode::join(address, &token, &format!("load-{number}")).await.expect("it joins")
-        });
+impl Fleet {
+    fn new(nodes: usize) -> Self {
+        let runtime = Runtime::new().expect("a runtime");
+        let fleet =
+            Self { runtime, managers: Cluster::start_many(3), crowd: Crowd::default(), nodes };
+        let first = &fleet.managers[0];
+        first.create_secrets(["pw", "leaked"].map(str::to_owned), &VALUE);
+        first.ok(["service", "create", "web", "--secret", "pw"]);
+        let login = first.ok(["operator", "create", "bench", "--role", "admin", "--out", "-"]);
+        fleet.run_remotely(&["context", "create", "bench", "--from", "-"], &login);
+        fleet
     }
-    joining.join_all().await
-}
 
-async fn connect(members: Vec<FakeNode>, manager: &str) -> Vec<Connected> {
-    let permits = Arc::new(Semaphore::new(CONCURRENCY));
-    let manager = Arc::<str>::from(manager);
-    let mut connecting = JoinSet::new();
-    for member in members {
-        let permits = permits.clone();
-        let manager = manager.clone();
-        connecting.spawn(async move {
-            let _permit = permits.acquire().await.expect("it is open");
+    fn start_nodes(&mut self) -> Figure {
+        let empty = self.manager_memory();
+        let start = self.sample();
+        self.crowd = self.runtime.block_on(Crowd::start(&self.managers, self.nodes));
+        self.crowd.wait_until("all files", |node| node.files == 1);
+        let full = self.manager_memory();
+        self.figure_since(&start, "all have joined, and have their files")
+            .with("managers' RSS MiB", full)
+            .with("KiB for each node", (full - empty) * 1024.0 / self.nodes as f64)
+    }
+
+    fn idle(&mut self) -> Figure {
+        self.crowd.wait_until("their own managers", |node| node.is_home);
+        let start = self.sample();
+        sleep(IDLE_INTERVAL);
+        let end = self.sample();
+        let cores = |seconds: f64| seconds / (end.at - start.at).as_secs_f64();
+        let managers = cores(end.manager_time - start.manager_time);
+        self.figure("idle, the managers use", managers, "cores")
+            .with("µs a second for each node", managers * 1e6 / self.nodes as f64)
+            .with("nodes' cores", cores(end.node_time - start.node_time))
+            .with("lost streams", (end.lost_streams - start.lost_streams) as f64)
+    }
+
+    fn rotate(&mut self) -> Figure {
+        let term = self.term();
+        let start = self.sample();
+        self.run_remotely(&["secret", "rotate", "--wait", "pw", "-"], "second");
+        self.crowd.wait_until("the rotation", |node| node.version == 2);
+        self.figure_since(&start, "all have confirmed a rotation")
+            .with("elections", self.term() - term)
+    }
+
+    fn ask_for_reads(&self) -> Figure {
+        let operator = self.runtime.block_on(Operator::connect(self.managers[0].socket()));
+        let mut api = operator.expect("it serves").api();
+        let mut took = Vec::new();
+        for _ in 0..STATUS_REQUESTS {
             let started = Instant::now();
-            let opened = member.open(&["web"], &manager).await;
-            connected(member, started, opened)
-        });
+            let request = v1::ObjectRequest { object: "pw".to_owned() };
+            let status = self.runtime.block_on(api.secret_status(request)).expect("an answer");
+            took.push(started.elapsed().as_secs_f64() * 1e3);
+            let known = status.get_ref().tasks.iter().filter(|task| task.reads.is_some()).count();
+            assert_eq!(known, self.nodes, "each node has answered in time");
+        }
+        self.figure("'secret status' knows what each has read", median(&took), "ms")
+            .aim(Aim::AtMost(1000.0))
+            .with("worst", quantile(&took, 1.0))
     }
-    connecting.join_all().await
-}
 
-/// Connects the nodes again. They keep their tasks.
-async fn reconnect(nodes: Vec<Connected>, manager: &str) -> Vec<Connected> {
-    let permits = Arc::new(Semaphore::new(CONCURRENCY));
-    let manager = Arc::<str>::from(manager);
-    let mut connecting = JoinSet::new();
-    for Connected { member, stream, .. } in nodes {
-        let permits = permits.clone();
-        let manager = manager.clone();
-        connecting.spawn(async move {
-            let _permit = permits.acquire().await.expect("it is open");
-            let started = Instant::now();
-            let opened = member.reconnect(stream, &manager).await;
-            connected(member, started, opened)
-        });
-    }
-    connecting.join_all().await
-}
+    /// Kills a manager, and revokes a secret of all nodes while that manager's nodes move.
+    fn kill(&mut self, victim: Victim) -> Figure {
+        self.run_remotely(&["service", "update", "--wait", "--secret-add", "leaked", "web"], "");
+        self.crowd.wait_until("a second file", |node| node.is_home && node.files == 2);
+        let leader = Cluster::leader(&self.managers);
+        let (index, name) = match victim {
+            Victim::Follower => ((leader + 1) % self.managers.len(), "a follower"),
+            Victim::Leader => (leader, "the leader"),
+        };
+        let mut killed = self.managers.remove(index);
+        let term = self.term();
+        let start = self.sample();
+        killed.stop(Signal::KILL);
 
-fn connected(
-    member: FakeNode,
-    started: Instant,
-    opened: anyhow::Result<(AssignmentStream, AssignmentUpdate)>,
-) -> Connected {
-    let (stream, first) = opened.expect("a stream");
-    assert_eq!(first.values.len(), 1, "its task has its file");
-    Connected { member, stream, took: started.elapsed().as_secs_f64() * 1e3 }
-}
+        sleep(REVOCATION_DELAY);
+        let revoke = ["service", "update", "--force", "--secret-rm", "leaked", "web"];
+        let revocation = timed(|| self.run_remotely(&revoke, ""));
+        self.crowd.wait_until("the revocation", |node| node.files == 1);
+        let figure = self
+            .figure_since(&start, &format!("all have a revocation after kill -9 of {name}"))
+            .with("the command s", revocation)
+            .with("elections", self.term() - term);
 
-/// Rotates a secret. Returns for each node the milliseconds from the operator's request until the
-/// node has opened the new version.
-async fn rotate(operator: &Operator, nodes: Vec<Connected>) -> (Vec<f64>, Vec<Connected>) {
-    let mut waiting = JoinSet::new();
-    let started = Instant::now();
-    for mut node in nodes {
-        waiting.spawn(async move {
-            loop {
-                let change = node.stream.next().await.expect("it goes on");
-                if change.values.keys().any(|(_, version)| *version == 2) {
-                    return (started.elapsed(), node);
-                }
-            }
-        });
+        killed.resume();
+        self.managers.push(killed);
+        self.crowd.wait_until("their own managers", |node| node.is_home);
+        figure
     }
-    let requested = started.elapsed();
-    operator.rotate("pw", b"second").await.expect("a new version");
-    let reached = waiting.join_all().await;
-    let since = |at: Duration| at.saturating_sub(requested).as_secs_f64() * 1e3;
-    reached.into_iter().map(|(at, node)| (since(at), node)).unzip()
-}
 
-/// Asks several times what the tasks of all nodes have read. Returns how many milliseconds each answer
-/// took.
-async fn status(operator: &Operator, nodes: Vec<Connected>) -> (Vec<f64>, Vec<Connected>) {
-    let count = nodes.len();
-    let mut answering = JoinSet::new();
-    // The nodes respond until the sender is dropped.
-    let (stop, stopped) = watch::channel(());
-    for mut node in nodes {
-        let mut stopped = stopped.clone();
-        answering.spawn(async move {
-            loop {
-                tokio::select! {
-                    change = node.stream.next() => drop(change.expect("it goes on")),
-                    _ = stopped.changed() => return node,
-                }
-            }
-        });
+    fn restart_all(&mut self) -> Figure {
+        // The new processes count from zero.
+        let start = Sample { manager_time: 0.0, ..self.sample() };
+        for manager in &mut self.managers {
+            manager.stop(Signal::KILL);
+        }
+        let stopped = Instant::now();
+        self.managers.iter_mut().for_each(Cluster::resume);
+        self.crowd.wait_until("new streams", |node| node.connected_at > Some(stopped));
+        self.figure_since(&start, "all are back after a restart of all managers")
     }
-    let mut took = Vec::new();
-    for _ in 0..STATUS_REQUESTS {
-        let started = Instant::now();
-        let request = v1::ObjectRequest { object: "pw".to_owned() };
-        let status = operator.api().secret_status(request).await.expect("an answer").into_inner();
-        took.push(started.elapsed().as_secs_f64() * 1e3);
-        let known = status.tasks.iter().filter(|task| task.reads.is_some()).count();
-        assert_eq!(known, count, "each node has answered in time");
+
+    /// Runs a command of an operator, who shares the managers' port with the nodes.
+    fn run_remotely(&self, args: &[&str], input: &str) {
+        let mut command = plain_command();
+        command.arg("--context-dir").arg(self.managers[0].test_env().dir().join("contexts"));
+        command.env("KEYHOLE_CONTEXT", "bench").args(args);
+        let output = run(command, input.as_bytes());
+        assert_eq!(output.code, 0, "keyhole {args:?}: {}", output.stderr);
     }
-    drop(stop);
-    (took, answering.join_all().await)
+
+    fn term(&self) -> f64 {
+        let term = self.managers[0].ok(["cluster", "status", "--format", "{{.Raft.Term}}"]);
+        term.trim().parse().expect("a number")
+    }
+
+    fn manager_pids(&mut self) -> impl Iterator<Item = i32> {
+        self.managers.iter_mut().map(|manager| manager.manager().pid())
+    }
+
+    fn manager_memory(&mut self) -> f64 {
+        self.manager_pids().map(|pid| memory(pid).rss).sum()
+    }
+
+    fn sample(&mut self) -> Sample {
+        Sample {
+            at: Instant::now(),
+            manager_time: self.manager_pids().map(cpu_time).sum::<f64>() / 1e3,
+            node_time: cpu_time(getpid().as_raw_pid()) / 1e3,
+            lost_streams: self.crowd.lost_streams(),
+        }
+    }
+
+    fn figure_since(&mut self, start: &Sample, name: &str) -> Figure {
+        let end = self.sample();
+        self.figure(name, (end.at - start.at).as_secs_f64(), "s")
+            .with("managers' CPU s", end.manager_time - start.manager_time)
+            .with("nodes' CPU s", end.node_time - start.node_time)
+            .with("lost streams", (end.lost_streams - start.lost_streams) as f64)
+    }
+
+    fn figure(&self, name: &str, value: f64, unit: &'static str) -> Figure {
+        eprintln!("bench: {name}: {value:.2} {unit}");
+        Figure::new('f', format!("{} nodes: {name}", self.nodes), value, unit)
+    }
 }

@@ -14,6 +14,7 @@ mod breach;
 mod busy;
 mod cluster;
 mod create;
+mod crowd;
 mod cycle;
 mod figure;
 mod generation;
@@ -39,7 +40,7 @@ const USAGE: &str = "usage: bench [a|b|c|d|e|f|g|h|i|j|l|v]… [--json FILE] [--
   c  creates per second, against the disk's fdatasync and Docker Swarm
   d  memory and start of manager and node with 100,000 secrets
   e  three managers: creates per second, writes after a lost leader, a newcomer
-  f  10,000 nodes on one manager (KEYHOLE_BENCH_NODES: another number)
+  f  10,000 nodes on three managers (KEYHOLE_BENCH_NODES: another number)
   g  4,000 tasks on one node (KEYHOLE_BENCH_TASKS: another number)
   h  10,000 secrets rotated with one command
   i  rotations with one template and with 1,000
