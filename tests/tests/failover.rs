@@ -136,7 +136,8 @@ fn nodes_fail_over_from_a_hung_manager_within_a_second_and_fail_back() {
     );
 }
 
-/// A connected node learns that its cluster has become large, and then pings less often.
+/// A connected node learns that its cluster has become large, and then pings less often. `--wait`
+/// allows for that.
 #[test]
 #[ignore = "needs root"]
 fn a_node_of_a_large_cluster_gives_a_silent_manager_some_seconds() {
@@ -149,8 +150,10 @@ fn a_node_of_a_large_cluster_gives_a_silent_manager_some_seconds() {
             .unwrap();
     };
     (1..100).for_each(join);
+    managers[0].ok_with(["secret", "create", "pw", "-"], b"first");
+    managers[0].ok(["service", "create", "web", "--secret", "pw"]);
     let mut node = managers[0].node();
-    node.ok(["node", "status", "--wait"]);
+    let task = node.task("web");
     let mut streams = || node.supervisor().log().matches("stream of assignments open").count();
     let before = streams();
     join(100);
@@ -165,8 +168,18 @@ fn a_node_of_a_large_cluster_gives_a_silent_manager_some_seconds() {
         let address = current();
         managers.iter().position(|manager| manager.address().to_string() == address).ok_or(address)
     });
+    // After a message, the node's next ping is as far away as it can be.
+    managers[0].ok_with(["secret", "rotate", "--wait", "pw", "-"], b"second");
     let started = Instant::now();
     managers[silent].manager().signal(Signal::STOP);
+    let rotation = managers[(silent + 1) % 3]
+        .keyhole_with(["secret", "rotate", "--wait", "pw", "-"], b"third");
+    if rotation.code == 0 {
+        assert_eq!(task.text(node.path("pw")).as_deref(), Ok("third"));
+    } else {
+        // Only a busy machine may make it fail, and only after the node has had its time.
+        assert!(started.elapsed() > Duration::from_secs(7), "{}", rotation.stderr);
+    }
     wait::until("the node to leave it", || match current() {
         address if address == managers[silent].address().to_string() => Err(address),
         _ => Ok(()),
@@ -176,7 +189,8 @@ fn a_node_of_a_large_cluster_gives_a_silent_manager_some_seconds() {
     let has_timed_out =
         node.supervisor().log()[earlier_log..].contains("cannot receive assignments");
     assert!(took > Duration::from_millis(1500) || !has_timed_out, "{took:?}");
-    wait::assert_time_in_soak("leaving a silent manager", took, Duration::from_secs(5));
+    // The node has five seconds to leave, and then connects and gets the value.
+    wait::assert_time_in_soak("leaving a silent manager", took, Duration::from_millis(5500));
 }
 
 /// G20: a manager without a quorum does not hear about revocations. So it sends its nodes to other

@@ -9,6 +9,9 @@ const MAX_SMALL_CLUSTER: u32 = 100;
 /// About the processor time that a manager needs to admit one node.
 const RECONNECT_INTERVAL: Duration = Duration::from_micros(500);
 const MAX_RECONNECT_DELAY: Duration = Duration::from_secs(5);
+/// A node of a large cluster pings its manager after this much silence, and waits as long for the
+/// answer. Pings are nearly all that an idle node costs.
+const LARGE_CLUSTER_PING_INTERVAL: Duration = Duration::from_millis(2400);
 
 /// The default is a small cluster, because managers of earlier releases announce nothing.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
@@ -20,6 +23,18 @@ impl ClusterSize {
     #[must_use]
     pub fn is_large(self) -> bool {
         self.nodes > MAX_SMALL_CLUSTER
+    }
+
+    /// The shortest time between a node's pings, and the shortest that it waits for an answer.
+    #[must_use]
+    pub fn min_ping_interval(self) -> Duration {
+        if self.is_large() { LARGE_CLUSTER_PING_INTERVAL } else { Duration::ZERO }
+    }
+
+    /// How much later than in a small cluster a node may call another manager, if its own is silent.
+    #[must_use]
+    pub fn extra_failover_delay(self) -> Duration {
+        2 * self.min_ping_interval() + self.reconnect_spread()
     }
 
     /// The time over which nodes spread their calls after they have lost a manager.

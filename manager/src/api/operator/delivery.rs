@@ -91,7 +91,7 @@ async fn stream_progress(
     let mut remote =
         RemoteDelivery::watch(manager, revision, pending.iter().map(|(node, _)| *node));
     let reconnect_deadline =
-        Instant::now() + RECONNECT_TIMEOUT + manager.sessions.cluster_size().reconnect_spread();
+        Instant::now() + RECONNECT_TIMEOUT + manager.sessions.cluster_size().extra_failover_delay();
     let mut next_report = Instant::now();
     let mut last_report = None;
     loop {

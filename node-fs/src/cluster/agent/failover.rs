@@ -27,8 +27,6 @@ const SWITCH_INTERVAL: Duration = Duration::from_secs(10);
 /// How long a manager may be silent if the node knows other managers. With this limit, a node
 /// connects to another manager about one second after it has lost a manager.
 const QUICK_SILENCE_TIMEOUT: Duration = Duration::from_millis(500);
-/// The same in a large cluster, whose managers would otherwise spend whole cores on pings.
-const LARGE_CLUSTER_SILENCE_TIMEOUT: Duration = Duration::from_secs(3);
 /// The longest time that a manager may be silent. This limit applies if the node knows only one
 /// manager. It also applies to a manager whose streams have ended early several times.
 const MAX_SILENCE_TIMEOUT: Duration = Duration::from_secs(5);
@@ -146,11 +144,7 @@ impl Failover {
     }
 
     fn silence(&self, manager: &str) -> Duration {
-        let usual = if self.cluster_size.is_large() {
-            LARGE_CLUSTER_SILENCE_TIMEOUT
-        } else {
-            QUICK_SILENCE_TIMEOUT
-        };
+        let usual = QUICK_SILENCE_TIMEOUT.max(self.cluster_size.min_ping_interval());
         self.silence.get(manager).map_or(usual, |raised| usual.max(*raised))
     }
 
@@ -161,8 +155,8 @@ impl Failover {
         let silence = if managers > 1 { self.silence(manager) } else { MAX_SILENCE_TIMEOUT };
         // When a manager has been silent for the time `ask`, the node pings the manager. Then the
         // node waits for the time `answer`. It notices a loss only after both times, so `ask` is
-        // shorter than `silence`.
-        let ask = silence * 3 / 5;
+        // shorter than `silence`, unless the cluster has too many nodes for that.
+        let ask = (silence * 3 / 5).max(self.cluster_size.min_ping_interval());
         Timeouts {
             connect: (silence * 2).min(MAX_SILENCE_TIMEOUT),
             keepalive_interval: ask,
@@ -272,6 +266,14 @@ mod tests {
                 failover.timeouts("a:1", 3);
             assert_eq!((keepalive_interval + keepalive_timeout).as_millis(), leaves_after);
         }
+    }
+
+    #[test]
+    fn a_node_of_a_large_cluster_pings_three_managers_hardly_more_often_than_one() {
+        let mut failover = Failover::default();
+        failover.set_cluster_size(ClusterSize { nodes: 400 });
+        let [one, three] = [1, 3].map(|managers| failover.timeouts("a:1", managers));
+        assert!(three.keepalive_interval >= one.keepalive_interval * 4 / 5, "{three:?}");
     }
 
     #[test]
