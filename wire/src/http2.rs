@@ -2,6 +2,8 @@
 //!
 //! Invariant: a [`Channel`] from this module never reconnects.
 
+mod batched_writes;
+
 use std::error::Error as _;
 use std::io;
 use std::pin::Pin;
@@ -17,6 +19,7 @@ use tonic::transport::{Channel, Endpoint, Error, Uri};
 use tower::service_fn;
 
 use crate::format::USER_AGENT;
+use batched_writes::BatchedWrites;
 
 /// Why HTTP/2 could not be started.
 #[derive(Debug, thiserror::Error)]
@@ -59,7 +62,8 @@ where
     S: AsyncRead + AsyncWrite + Send + Unpin + 'static,
 {
     let (sender, first_read) = oneshot::channel();
-    let slot = Arc::new(Mutex::new(Some(FirstRead { stream, sender: Some(sender) })));
+    let stream = BatchedWrites::new(FirstRead { stream, sender: Some(sender) });
+    let slot = Arc::new(Mutex::new(Some(stream)));
     let connector = service_fn(move |_: Uri| {
         let stream = slot.lock().take();
         async move { stream.map(TokioIo::new).ok_or(ConnectionEnded) }
