@@ -22,7 +22,11 @@ fn main() -> Result<(), Box<dyn std::error::Error>> {
         format!("&{methods:?}"),
     )?;
     // Some messages are stored on disk. Sorted maps make their encoding deterministic.
-    tonic_prost_build::configure().bytes(".").btree_map(".").compile_fds(descriptors)?;
+    tonic_prost_build::configure()
+        .bytes(".")
+        .btree_map(".")
+        .codec_path("crate::codec::SmallBufferCodec")
+        .compile_fds(descriptors)?;
 
     println!("cargo:rerun-if-changed=kubernetes");
     let kubernetes =

@@ -1,4 +1,6 @@
-//! The messages that are sent or stored. All code here is generated from the `.proto` files.
+//! The messages that are sent or stored. They are generated from the `.proto` files.
+
+mod codec;
 
 /// The messages and services of the package `keyhole.v1`.
 #[expect(
