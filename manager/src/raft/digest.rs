@@ -6,9 +6,10 @@
 use std::collections::{HashMap, VecDeque};
 
 use crate::codec::encode_row;
+use aws_lc_rs::digest::{SHA256, digest};
+use bytes::Buf;
 use keyhole_state::{RowKey, State};
 use prost::Message;
-use sha2::{Digest, Sha256};
 
 /// For how many of the last log entries a manager knows the digest. Other managers may be this many
 /// entries behind.
@@ -35,9 +36,8 @@ impl RowDigests {
     pub(super) fn update(&mut self, state: &State, keys: impl Iterator<Item = RowKey>) {
         for key in keys {
             let new = state.row(key).map(|row| {
-                let bytes = encode_row(&row).encode_to_vec();
-                let [a, b, c, d, e, f, g, h, ..]: [u8; 32] = Sha256::digest(bytes).into();
-                u64::from_le_bytes([a, b, c, d, e, f, g, h])
+                // Without the processor's SHA extensions, aws-lc takes half the time of the crate sha2.
+                digest(&SHA256, &encode_row(&row).encode_to_vec()).as_ref().get_u64_le()
             });
             let old = match new {
                 Some(new) => self.rows.insert(key, new),
