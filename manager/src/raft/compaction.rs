@@ -58,10 +58,10 @@ impl RaftHandle {
 
     /// Writes new generations until Raft stops. If Raft fails, `stopped` gets the reason.
     pub(super) async fn run_compaction(self, stopped: impl FnOnce(String)) {
-        let mut server = self.raft().server_metrics();
+        let mut leadership = self.leadership.clone();
         tokio::select! {
             () = self.compact_when_due() => {}
-            _ = server.wait_until(|_| false) => {}
+            _ = leadership.wait_for(|_| false) => {}
         }
         match &self.raft().metrics().borrow_watched().running_state {
             Ok(()) | Err(Fatal::Stopped) => {}

@@ -5,6 +5,7 @@
 use super::digest::StateDigest;
 use super::divergence::DivergenceGuard;
 use super::error::{ProposeError, StartError};
+use super::leadership::{Leadership, watch_leadership};
 use super::log::{LogStore, wait_durable};
 use super::machine::StateMachine;
 use super::outcomes::{ProposalFate, SentProposal};
@@ -75,6 +76,8 @@ pub struct RaftHandle {
     pub(super) shared: SharedState,
     pub(super) options: StartOptions,
     pub(super) compaction_error: watch::Sender<Option<String>>,
+    /// Follows Raft with a short delay, so wait on it, but read from Raft itself.
+    pub(super) leadership: watch::Receiver<Leadership>,
     peers: Peers,
     leaders: Counter,
     pub(super) voting: Voting,
@@ -114,6 +117,7 @@ impl RaftHandle {
             .map_err(|e| StartError::Raft(e.to_string()))?;
         let report_failure = on_stop.clone();
         let handle = Self {
+            leadership: watch_leadership(raft.server_metrics()),
             raft: Arc::new(Box::new(raft)),
             store,
             shared,
@@ -334,15 +338,15 @@ impl RaftHandle {
 
     /// Waits until this manager learns of a later term than `term`, or until Raft stops here.
     async fn until_term_after(&self, term: u64) {
-        let mut metrics = self.raft.server_metrics();
+        let mut leadership = self.leadership.clone();
         // An error means that Raft has stopped.
-        let _ = metrics.wait_until(|metrics| metrics.vote.leader_id.term > term).await;
+        let _ = leadership.wait_for(|now| now.vote.leader_id.term > term).await;
     }
 
     /// Waits until the entries that are applied here show what became of a command.
     async fn await_outcome(&self, sent: SentProposal) -> Result<CommittedCommand, ProposeError> {
         let mut applied = self.shared.applied();
-        let mut metrics = self.raft.server_metrics();
+        let mut leadership = self.leadership.clone();
         loop {
             applied.mark_unchanged();
             match self.shared.outcomes().fate(sent) {
@@ -355,7 +359,7 @@ impl RaftHandle {
             }
             tokio::select! {
                 _ = applied.changed() => {}
-                running = metrics.changed() => if running.is_err() {
+                running = leadership.changed() => if running.is_err() {
                     let reason = self.raft.metrics().borrow_watched().running_state.clone().err();
                     let reason = reason.map_or_else(String::new, |fatal| format!(": {fatal}"));
                     return Err(unknown(&format!("this manager is stopping{reason}")));
@@ -566,24 +570,22 @@ impl RaftHandle {
         }
     }
 
-    /// Waits until this manager has no vote and `predicate` returns `true` for the state. If Raft stops
-    /// first, this function never returns.
+    /// Waits until this manager has no vote and `predicate` returns `true` for the state. It is asked
+    /// again only when the members may have changed. If Raft stops first, this function never returns.
     pub async fn until_non_voter(&self, predicate: impl Fn(&State) -> bool) {
         let own_id = self.identity().member;
-        // Do not wait for `raft.metrics()` here, because they change with each tick of Raft's
-        // clock.
-        let mut server = self.raft.server_metrics();
-        let mut applied = self.shared.applied();
+        let mut leadership = self.leadership.clone();
+        let mut callers = self.shared.callers_changed();
         loop {
             let is_voter =
-                server.borrow_and_update().membership_config.voter_ids().any(|id| id == own_id);
-            applied.mark_unchanged();
+                leadership.borrow_and_update().membership_config.voter_ids().any(|id| id == own_id);
+            callers.mark_unchanged();
             if !is_voter && self.read(&predicate) {
                 return;
             }
             let stopped = tokio::select! {
-                moved = server.changed() => moved.is_err(),
-                moved = applied.changed() => moved.is_err(),
+                moved = leadership.changed() => moved.is_err(),
+                moved = callers.changed() => moved.is_err(),
             };
             if stopped {
                 return std::future::pending().await;

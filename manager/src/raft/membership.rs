@@ -23,20 +23,20 @@ const RETRY_DELAY: Duration = Duration::from_millis(250);
 
 /// Keeps Raft's membership equal to the members in the state. Runs until Raft stops.
 pub async fn reconcile_membership(replica: RaftHandle) {
-    let mut applied = replica.applied();
+    let mut callers = replica.shared.callers_changed();
     let mut metrics = replica.raft().metrics();
-    let mut server = replica.raft().server_metrics();
+    let mut leadership = replica.leadership.clone();
     let mut last_seen = None;
-    // Raft updates `server` first, and `metrics` a moment later. While `behind` is `true`,
-    // `metrics` may be old. Then `status` may be old too, because it is read from `metrics`.
+    // Raft may update `metrics` a moment after `leadership`. While `behind` is `true`, `metrics` may
+    // be old. Then `status` may be old too, because it is read from `metrics`.
     let mut behind = false;
     let mut was_alone = false;
     loop {
-        let server_metrics = server.borrow_and_update().clone();
-        behind |= last_seen.as_ref() != Some(&server_metrics);
-        last_seen = Some(server_metrics);
+        let latest = leadership.borrow_and_update().clone();
+        behind |= last_seen.as_ref() != Some(&latest);
+        last_seen = Some(latest);
         metrics.borrow_and_update();
-        applied.borrow_and_update();
+        callers.borrow_and_update();
 
         let membership_guard = replica.lock_membership().await;
         let status = replica.status();
@@ -72,8 +72,8 @@ pub async fn reconcile_membership(replica: RaftHandle) {
                 if moved.is_err() { return }
                 behind = false;
             }
-            moved = server.changed() => if moved.is_err() { return },
-            moved = applied.changed() => if moved.is_err() { return },
+            moved = leadership.changed() => if moved.is_err() { return },
+            moved = callers.changed() => if moved.is_err() { return },
         }
     }
 }

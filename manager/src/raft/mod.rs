@@ -12,6 +12,7 @@ mod error;
 mod failures;
 mod generation;
 mod handle;
+mod leadership;
 mod log;
 mod machine;
 mod membership;

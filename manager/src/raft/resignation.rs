@@ -5,7 +5,6 @@
 
 use std::time::Duration;
 
-use openraft::async_runtime::watch::WatchReceiver;
 use tokio::time::{Instant, sleep};
 
 use super::handle::RaftHandle;
@@ -21,12 +20,12 @@ const MAX_BACKOFF: Duration = Duration::from_secs(960);
 /// Steps down whenever this leader is stalled. Runs until Raft stops.
 pub async fn resign_when_stalled(replica: RaftHandle) {
     let mut delay = MIN_BACKOFF;
-    let mut server = replica.raft().server_metrics();
+    let mut leadership = replica.leadership.clone();
     loop {
         let watching_since = Instant::now();
         loop {
             // A follower, or a leader without others, need not wake up for this.
-            let leads_others = server.wait_until(|metrics| {
+            let leads_others = leadership.wait_for(|metrics| {
                 metrics.state.is_leader() && metrics.membership_config.nodes().count() > 1
             });
             if leads_others.await.is_err() {

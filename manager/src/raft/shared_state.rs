@@ -32,7 +32,7 @@ pub enum LogEvent<'a> {
     },
 }
 
-/// Each manager calls its observer forevery event, in the order of the log. After a crash, the last
+/// Each manager calls its observer for every event, in the order of the log. After a crash, the last
 /// commands may be reported again, with the same indexes.
 pub type LogObserver = Arc<dyn Fn(LogEvent<'_>) + Send + Sync>;
 
@@ -73,6 +73,7 @@ struct Inner {
     state: RwLock<State>,
     changes: broadcast::Sender<StateChange>,
     applied: watch::Sender<u64>,
+    callers_changed: watch::Sender<()>,
     observer: LogObserver,
     /// The results of the last commands that this manager applied. A task that has forwarded a
     /// command to the leader finds the result here.
@@ -93,6 +94,7 @@ impl SharedState {
                 state: RwLock::new(state),
                 changes,
                 applied,
+                callers_changed: watch::Sender::default(),
                 observer,
                 outcomes,
                 digests: Mutex::default(),
@@ -123,6 +125,12 @@ impl SharedState {
         self.inner.applied.subscribe()
     }
 
+    /// Signals that a manager or an operator may have changed. Unlike [`Self::applied`], it lets a
+    /// task sleep through the writes of secrets.
+    pub(super) fn callers_changed(&self) -> watch::Receiver<()> {
+        self.inner.callers_changed.subscribe()
+    }
+
     pub(super) fn outcomes(&self) -> MutexGuard<'_, ProposalOutcomes> {
         self.inner.outcomes.lock()
     }
@@ -142,6 +150,9 @@ impl SharedState {
 
     pub(super) fn publish(&self, change: StateChange) {
         self.inner.applied.send_replace(change.index);
+        if change.callers_changed {
+            self.inner.callers_changed.send_replace(());
+        }
         // An error only means that there are no subscribers.
         let _ = self.inner.changes.send(change);
     }
