@@ -18,9 +18,12 @@ use super::{
 };
 use crate::store::StoreIdentity;
 
-/// How long a caller spins before it sleeps. The writer usually finishes sooner than a sleeping
-/// thread wakes up.
+/// How long a caller spins before it sleeps. On an idle machine, the writer usually finishes sooner
+/// than a sleeping thread wakes up.
 const SPIN_TIMEOUT: Duration = Duration::from_micros(80);
+/// After an answer that took longer, the next caller sleeps at once. On a slow or busy machine,
+/// spinning only keeps the writer from running.
+const QUICK_ANSWER_TIMEOUT: Duration = Duration::from_micros(120);
 
 /// What the [`AuditWriter`](super::writer::AuditWriter)'s thread shares with everybody who writes
 /// lines.
@@ -78,6 +81,8 @@ pub(super) struct QueueState {
     pub(super) completed: u64,
     /// Since when the thread waits for the disk. `None` if it has nothing to do.
     pub(super) busy_since: Option<Instant>,
+    /// Whether the last caller got its answer within [`QUICK_ANSWER_TIMEOUT`].
+    answers_quickly: bool,
     /// [`DISK_TIMEOUT`], except in tests, which must also pass on a slow disk.
     pub(super) disk_timeout: Duration,
     /// Whether the thread must exit, and whether it has.
@@ -137,6 +142,7 @@ impl AuditQueue {
                 submitted: 0,
                 completed: 0,
                 busy_since: None,
+                answers_quickly: false,
                 disk_timeout: DISK_TIMEOUT,
                 closing: false,
                 exited: false,
@@ -193,9 +199,12 @@ impl AuditQueue {
         inner.submitted += 1;
         let ticket = inner.submitted;
         let began = *inner.busy_since.get_or_insert_with(Instant::now);
+        let should_spin = inner.answers_quickly;
         drop(inner);
         self.wake_writer.notify_one();
-        while self.last_completed.load(Ordering::Relaxed) < ticket && began.elapsed() < SPIN_TIMEOUT
+        while should_spin
+            && self.last_completed.load(Ordering::Relaxed) < ticket
+            && began.elapsed() < SPIN_TIMEOUT
         {
             std::hint::spin_loop();
         }
@@ -205,6 +214,7 @@ impl AuditQueue {
         {
             inner = self.wait(&self.wake_waiters, inner, Some(left));
         }
+        inner.answers_quickly = began.elapsed() < QUICK_ANSWER_TIMEOUT;
         inner
     }
 
