@@ -334,6 +334,34 @@ fn a_full_disk_blocks_no_revocation_and_loses_no_event() {
     assert!(!said.contains("note: "), "no piece of a line is left: {said}");
 }
 
+/// A write of many lines can fail halfway, and an append-only file cannot be truncated afterwards.
+#[test]
+#[ignore = "needs root"]
+fn an_append_only_log_stays_intact_when_its_disk_fills() {
+    let test_env = Arc::new(TestEnv::new());
+    fs::create_dir(test_env.dir().join("m")).unwrap();
+    let disk = test_env.small_disk("m/audit", 1);
+    let cluster = Cluster::start_on(Arc::clone(&test_env));
+    run_ok(Command::new("chattr").arg("+a").args(files(cluster.data())));
+    let mut filler = fs::File::create(disk.mount_point().join("filler")).unwrap();
+    while filler.write_all(&[0; 4096]).is_ok() {}
+    cluster.create_secrets((0..500).map(|n| format!("pw-{n}")), b"v");
+    let logged = || {
+        let is_new_secret = |line: &&Value| line["objects"][0].to_string().contains("pw-");
+        lines(cluster.data()).iter().filter(is_new_secret).count()
+    };
+
+    let before = logged();
+    filler.set_len(filler.metadata().unwrap().len() - 4096).unwrap();
+    wait::until("some lines", || if logged() > before { Ok(()) } else { Err("none".to_owned()) });
+    filler.set_len(0).unwrap();
+    wait::until("each line once", || match logged() {
+        500 => Ok(()),
+        count => Err(count.to_string()),
+    });
+    assert_intact(&cluster, cluster.data());
+}
+
 /// A disk for the audit log, which a test can freeze. Then each write to it hangs until the end of
 /// the freeze, and cannot even be killed.
 struct HangingDisk {

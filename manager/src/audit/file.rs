@@ -35,6 +35,22 @@ pub(super) struct AuditFile {
     head: ChainHead,
 }
 
+/// The lines that one write has added to the chain.
+#[derive(Debug)]
+pub(super) struct AppendedLines {
+    /// Lines about the file itself. They come first.
+    pub(super) notes: Vec<String>,
+    pub(super) records: Vec<String>,
+}
+
+/// A line of the chain that is about to be written.
+struct NewLine {
+    text: String,
+    head: ChainHead,
+    /// The length of the file with this line.
+    end: u64,
+}
+
 impl AuditFile {
     /// Opens the newest file, or creates the first one.
     pub(super) fn open(dir: &Path, limit: u64) -> io::Result<Self> {
@@ -162,49 +178,67 @@ impl AuditFile {
         self.head.seq = self.head.seq.max(seq);
     }
 
-    /// Appends a record with a single write. Returns the written lines: first any lines about the
-    /// file itself, and last the line of the record.
+    /// Appends records with a single write. It stops early where the file is full, or where the
+    /// write has failed after some whole lines. The caller then passes the other records again.
     pub(super) fn append(
         &mut self,
         writer: &StoreIdentity,
-        record: &str,
-    ) -> io::Result<Vec<String>> {
+        records: &[String],
+    ) -> io::Result<AppendedLines> {
         self.check_free_space()?;
-        self.roll_over_if_needed(record)?;
+        if let Some(first) = records.first() {
+            self.roll_over_if_needed(first)?;
+        }
 
         let torn_tail = self.torn_tail()?;
-        let mut records = Vec::new();
+        let mut notes = Vec::new();
         if self.chained_len == 0 {
-            records.push(line::file(self.number, writer, &self.head));
+            notes.push(line::file(self.number, writer, &self.head));
         }
         if !torn_tail.is_empty() {
-            records.push(line::unchained(&torn_tail));
+            notes.push(line::unchained(&torn_tail));
         }
-        records.push(record.to_owned());
-        let start = if torn_tail.is_empty() { "" } else { "\n" };
-        let mut text = start.to_owned();
-        let mut head = self.head;
-        let mut lines = Vec::new();
-        for record in &records {
-            let (line, extended) = head.extend(record);
+        let before = (&*self.file).seek(SeekFrom::End(0))?;
+        let mut text = if torn_tail.is_empty() { "" } else { "\n" }.to_owned();
+        let mut lines: Vec<NewLine> = Vec::new();
+        for record in notes.iter().chain(records) {
+            if lines.len() > notes.len() && self.is_full(before + text.len() as u64, record) {
+                break;
+            }
+            let (line, head) = lines.last().map_or(self.head, |last| last.head).extend(record);
             text.push_str(&line);
             text.push('\n');
-            head = extended;
-            lines.push(line);
+            lines.push(NewLine { text: line, head, end: before + text.len() as u64 });
         }
 
-        let before = (&*self.file).seek(SeekFrom::End(0))?;
         if let Err(error) = (&*self.file).write_all(text.as_bytes()) {
-            // The failed write may have left a torn line. If it cannot be truncated, it
-            // stays, and the next line records its length and hash.
-            let truncated = self.file.set_len(before);
-            self.torn |= truncated.is_err();
-            return Err(error);
+            if self.file.set_len(before).is_ok() {
+                return Err(error);
+            }
+            // The file may be append-only. Its whole lines then belong to the chain. A torn line
+            // stays, too, and the next line records its length and hash.
+            self.torn = true;
+            let length = self.file.metadata()?.len();
+            lines.retain(|line| line.end <= length);
+            if lines.is_empty() {
+                return Err(error);
+            }
+        } else {
+            self.torn = false;
         }
-        self.head = head;
-        self.torn = false;
-        self.chained_len = before + text.len() as u64;
-        Ok(lines)
+        if let Some(last) = lines.last() {
+            self.head = last.head;
+            self.chained_len = last.end;
+        }
+        let mut texts = lines.into_iter().map(|line| line.text);
+        let notes = texts.by_ref().take(notes.len()).collect();
+        Ok(AppendedLines { notes, records: texts.collect() })
+    }
+
+    /// Whether `record` belongs in the next file, if this one has `length` bytes.
+    fn is_full(&self, length: u64, record: &str) -> bool {
+        // Readers go through one file at a time, so the parts of a change stay together.
+        length >= self.limit && !line::continues_change(record)
     }
 
     /// Begins a new file before `record` if the current one was removed or is full.
@@ -215,9 +249,7 @@ impl AuditFile {
         if statx(&self.file, "", AtFlags::EMPTY_PATH, StatxFlags::NLINK)?.stx_nlink == 0 {
             self.abandon_file()?;
         }
-        // Readers go through one file at a time, so the parts of a change stay together.
-        let is_full = self.chained_len >= self.limit && !line::continues_change(record);
-        if is_full && !self.torn && self.number < u32::MAX {
+        if self.is_full(self.chained_len, record) && !self.torn && self.number < u32::MAX {
             self.next_file()?;
         }
         Ok(())

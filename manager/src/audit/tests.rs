@@ -447,6 +447,21 @@ fn a_batch_is_split_where_the_queue_is_full() {
     assert_eq!((audit.pending_lines(), audit.lost_lines()), (MAX_PENDING_LINES, 3));
 }
 
+#[test]
+fn lines_that_come_together_fill_the_same_files_as_single_ones() {
+    let records = Vec::from_iter((1..=300).map(record));
+    let [single, together] = [1, records.len()].map(|batch_len| {
+        let dir = tempfile::tempdir().unwrap();
+        let audit = opened_with(dir.path(), &small());
+        records.chunks(batch_len).for_each(|batch| audit.record_applied(batch));
+        assert_eq!(verified(dir.path(), &[checkpoint(&audit)]), INTACT);
+        let files = files(dir.path()).unwrap().into_iter();
+        Vec::from_iter(files.map(|(_, path)| fs::read_to_string(path).unwrap().lines().count()))
+    });
+    assert!(single.len() > 3, "{single:?}");
+    assert_eq!(single, together);
+}
+
 /// Writes an audit log of several files, and makes a checkpoint after every tenth change. Returns
 /// the checkpoints.
 fn history(dir: &Path) -> Vec<Checkpoint> {

@@ -10,11 +10,14 @@ use std::sync::atomic::Ordering;
 
 use keyhole_wire::chain::ChainHead;
 
-use super::file::AuditFile;
+use super::file::{AppendedLines, AuditFile};
 use super::queue::{AuditQueue, QueueState, WriterRequest};
 use super::retention::{ExpiredFiles, Retention};
 use super::{MAX_PENDING_LINES, line};
 use crate::store::StoreIdentity;
+
+/// A write takes no further line once it has this many bytes. Free space is checked before each write.
+const BATCH_BYTES: usize = 64 << 10;
 
 #[derive(Debug)]
 pub(super) struct AuditWriter {
@@ -116,27 +119,28 @@ impl AuditWriter {
 
     /// Writes the lines that wait now. Lines that come meanwhile are written in the next round.
     fn flush(&mut self) {
-        let (identity, pending) = {
+        let (identity, mut remaining) = {
             let inner = self.shared.lock();
             let Some(identity) = inner.identity.clone() else { return };
             (identity, inner.pending.len())
         };
-        for _ in 0..pending {
-            let record = self.shared.lock().pending.front().map(|line| line.record.clone());
-            let Some(record) = record else { break };
-            match self.append(&identity, &record) {
-                Ok(mut lines) => {
-                    let mut inner = self.shared.lock();
-                    inner.record_progress();
-                    let copied = inner.pending.pop_front().is_some_and(|line| line.copied);
-                    drop(inner);
-                    if copied {
-                        lines.pop();
-                    }
-                    self.shared.send_to_syslog(&lines);
+        while remaining > 0 {
+            let batch = self.shared.lock().next_batch(remaining);
+            let AppendedLines { notes: mut for_syslog, records } =
+                match self.append(&identity, &batch) {
+                    Ok(appended) => appended,
+                    Err(error) => return self.record_failure(error),
+                };
+            remaining -= records.len();
+            let mut inner = self.shared.lock();
+            inner.record_progress();
+            for (waiting, line) in inner.pending.drain(..records.len()).zip(records) {
+                if !waiting.copied {
+                    for_syslog.push(line);
                 }
-                Err(error) => return self.record_failure(error),
             }
+            drop(inner);
+            self.shared.send_to_syslog(&for_syslog);
         }
 
         let (lost, had_failed) = {
@@ -155,12 +159,16 @@ impl AuditWriter {
         }
     }
 
-    fn append(&mut self, identity: &StoreIdentity, record: &str) -> io::Result<Vec<String>> {
+    fn append(
+        &mut self,
+        identity: &StoreIdentity,
+        records: &[String],
+    ) -> io::Result<AppendedLines> {
         #[cfg(test)]
         if *self.shared.refusing() {
             return Err(io::ErrorKind::StorageFull.into());
         }
-        self.file.append(identity, record)
+        self.file.append(identity, records)
     }
 
     fn record_failure(&self, error: io::Error) {
@@ -206,8 +214,12 @@ impl AuditWriter {
     /// somebody else had removed them.
     fn remove(&mut self, expired: &ExpiredFiles) -> io::Result<()> {
         let Some(identity) = self.shared.lock().identity.clone() else { return Ok(()) };
-        let lines = self.append(&identity, &line::removed(expired.last_line))?;
-        self.shared.send_to_syslog(&lines);
+        let appended = self.append(&identity, &[line::removed(expired.last_line)])?;
+        self.shared.send_to_syslog(&appended.notes);
+        self.shared.send_to_syslog(&appended.records);
+        if appended.records.is_empty() {
+            return Err(io::ErrorKind::WriteZero.into());
+        }
         let (_, current) = self.file.head_and_file();
         current.sync_data()?;
         for file in &expired.files {
@@ -250,6 +262,20 @@ impl AuditQueue {
 }
 
 impl QueueState {
+    /// Copies the first waiting lines, `limit` at most.
+    fn next_batch(&self, limit: usize) -> Vec<String> {
+        let mut batch = Vec::new();
+        let mut bytes = 0;
+        for line in self.pending.iter().take(limit) {
+            batch.push(line.record.clone());
+            bytes += line.record.len();
+            if bytes >= BATCH_BYTES {
+                break;
+            }
+        }
+        batch
+    }
+
     /// Records that the disk has just answered.
     fn record_progress(&mut self) {
         self.busy_since = Some(std::time::Instant::now());
