@@ -13,7 +13,9 @@ fn every_simulated_node_gets_its_files_and_a_rotation() {
     let output = run(bench, b"");
     assert_eq!(output.code, 0, "{}{}", output.stdout, output.stderr);
     println!("{}", output.stdout);
-    for figure in ["have their files", "KiB for each", "a rotation", "of the leader", "are back"] {
+    for figure in
+        ["have their files", "KiB for each", "a rotation", "of the leader", "-STOP", "are back"]
+    {
         assert!(output.stdout.contains(figure), "{}", output.stdout);
     }
 }

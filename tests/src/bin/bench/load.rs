@@ -41,9 +41,11 @@ struct Sample {
 }
 
 #[derive(Clone, Copy, PartialEq)]
-enum Victim {
-    Follower,
-    Leader,
+enum Loss {
+    KilledFollower,
+    KilledLeader,
+    /// Its connections stay open, as after a power cut.
+    SilentFollower,
 }
 
 pub(crate) fn measure() -> Vec<Figure> {
@@ -67,8 +69,9 @@ pub(crate) fn measure() -> Vec<Figure> {
             &fleet.managers[0],
             &["/nodes", "/search?q=load", "/services/web"],
         ),
-        fleet.kill(Victim::Follower),
-        fleet.kill(Victim::Leader),
+        fleet.lose(Loss::KilledFollower),
+        fleet.lose(Loss::KilledLeader),
+        fleet.lose(Loss::SilentFollower),
         fleet.restart_all(),
     ]
 }
@@ -136,31 +139,41 @@ impl Fleet {
             .with("worst", quantile(&took, 1.0))
     }
 
-    /// Kills a manager, and revokes a secret of all nodes while that manager's nodes move.
-    fn kill(&mut self, victim: Victim) -> Figure {
+    /// Stops a manager, and revokes a secret of all nodes while that manager's nodes move.
+    fn lose(&mut self, loss: Loss) -> Figure {
         self.run_remotely(&["service", "update", "--wait", "--secret-add", "leaked", "web"], "");
         self.crowd.wait_until("a second file", |node| node.is_home && node.files == 2);
         let leader = Cluster::leader(&self.managers);
-        let (index, name) = match victim {
-            Victim::Follower => ((leader + 1) % self.managers.len(), "a follower"),
-            Victim::Leader => (leader, "the leader"),
+        let follower = (leader + 1) % self.managers.len();
+        let (index, name) = match loss {
+            Loss::KilledFollower => (follower, "kill -9 of a follower"),
+            Loss::KilledLeader => (leader, "kill -9 of the leader"),
+            Loss::SilentFollower => (follower, "kill -STOP of a follower"),
         };
-        let mut killed = self.managers.remove(index);
+        let mut lost = self.managers.remove(index);
         let term = self.term();
         let start = self.sample();
-        killed.stop(Signal::KILL);
+        if loss == Loss::SilentFollower {
+            lost.manager().signal(Signal::STOP);
+        } else {
+            lost.stop(Signal::KILL);
+        }
 
         sleep(REVOCATION_DELAY);
         let revoke = ["service", "update", "--force", "--secret-rm", "leaked", "web"];
         let revocation = timed(|| self.run_remotely(&revoke, ""));
         self.crowd.wait_until("the revocation", |node| node.files == 1);
         let figure = self
-            .figure_since(&start, &format!("all have a revocation after kill -9 of {name}"))
+            .figure_since(&start, &format!("all have a revocation after {name}"))
             .with("the command s", revocation)
             .with("elections", self.term() - term);
 
-        killed.resume();
-        self.managers.push(killed);
+        if loss == Loss::SilentFollower {
+            lost.manager().signal(Signal::CONT);
+        } else {
+            lost.resume();
+        }
+        self.managers.push(lost);
         self.crowd.wait_until("their own managers", |node| node.is_home);
         figure
     }
