@@ -191,15 +191,15 @@ impl AuditFile {
         }
 
         let torn_tail = self.torn_tail()?;
+        let mut text = torn_line_ending(&torn_tail).to_owned();
         let mut notes = Vec::new();
         if self.chained_len == 0 {
             notes.push(line::file(self.number, writer, &self.head));
         }
         if !torn_tail.is_empty() {
-            notes.push(line::unchained(&torn_tail));
+            notes.push(line::unchained(&[&torn_tail, text.as_bytes()].concat()));
         }
         let before = (&*self.file).seek(SeekFrom::End(0))?;
-        let mut text = if torn_tail.is_empty() { "" } else { "\n" }.to_owned();
         let mut lines: Vec<NewLine> = Vec::new();
         for record in notes.iter().chain(records) {
             if lines.len() > notes.len() && self.is_full(before + text.len() as u64, record) {
@@ -273,17 +273,13 @@ impl AuditFile {
         !on_disk.is_ok_and(|file| (file.dev(), file.ino()) == (open.dev(), open.ino()))
     }
 
-    /// The bytes after the last line of the chain, with a line break at the end. Empty if there are
-    /// no such bytes.
+    /// The bytes after the last line of the chain.
     fn torn_tail(&self) -> io::Result<Vec<u8>> {
         let mut torn_tail = Vec::new();
         if self.torn {
             let length = self.file.metadata()?.len().saturating_sub(self.chained_len);
             torn_tail.resize(usize::try_from(length).unwrap_or(usize::MAX), 0);
             self.file.read_exact_at(&mut torn_tail, self.chained_len)?;
-            if !torn_tail.is_empty() {
-                torn_tail.push(b'\n');
-            }
         }
         Ok(torn_tail)
     }
@@ -299,6 +295,18 @@ impl AuditFile {
         self.file = Arc::new(file);
         self.chained_len = 0;
         Ok(())
+    }
+}
+
+/// What to write after a torn line. If only its line break is missing, a line break alone would
+/// make it look like a line of the chain.
+fn torn_line_ending(torn_tail: &[u8]) -> &'static str {
+    if torn_tail.is_empty() {
+        ""
+    } else if ChainedLine::parse(torn_tail).is_some() {
+        " \n"
+    } else {
+        "\n"
     }
 }
 

@@ -237,6 +237,19 @@ fn a_torn_last_line_does_not_swallow_the_next() {
 }
 
 #[test]
+fn a_line_that_has_lost_only_its_line_break_is_not_taken_for_tampering() {
+    let dir = tempfile::tempdir().unwrap();
+    opened(dir.path()).record_applied([&record(5), &record(6)]);
+    let file = dir.path().join(file::file_name(1));
+    fs::write(&file, fs::read_to_string(&file).unwrap().trim_end()).unwrap();
+    let audit = opened(dir.path());
+    audit.record_applied([&record(6)]);
+    let (problems, notes) = verified(dir.path(), &[checkpoint(&audit)]);
+    assert!(problems.is_empty(), "{problems:?}");
+    assert!(notes.len() == 1 && notes[0].contains("jsonl:3: an incomplete line"), "{notes:?}");
+}
+
+#[test]
 fn floods_of_refusals_are_counted_not_written() {
     let dir = tempfile::tempdir().unwrap();
     let audit = opened(dir.path());
