@@ -1,5 +1,5 @@
 //! Runs the load benchmark with 200 nodes, to check that it works. `scripts/soak` runs it with
-//! 5,000 nodes.
+//! 10,000 nodes.
 
 use std::process::Command;
 
