@@ -24,6 +24,9 @@ pub const SWITCH_TIMEOUT: Duration = Duration::from_secs(2);
 /// The shortest time between two attempts to switch to a better stream. Jitter adds up to as much
 /// again, or all nodes would return to a manager at the same moment.
 const SWITCH_INTERVAL: Duration = Duration::from_secs(10);
+/// Switches are spread over this many times the time for reconnections. They are not urgent, and on
+/// an overloaded manager they would all run into [`SWITCH_TIMEOUT`], and be repeated for ever.
+const SWITCH_SPREAD_FACTOR: u32 = 10;
 /// How long a manager may be silent if the node knows other managers. With this limit, a node
 /// connects to another manager about one second after it has lost a manager.
 const QUICK_SILENCE_TIMEOUT: Duration = Duration::from_millis(500);
@@ -102,7 +105,8 @@ impl Failover {
 
     /// Must be called when a node without a stream has opened one.
     pub fn schedule_switch(&mut self) {
-        self.next_switch = Instant::now() + SWITCH_INTERVAL + jitter(SWITCH_INTERVAL);
+        let spread = SWITCH_INTERVAL + SWITCH_SPREAD_FACTOR * self.cluster_size.reconnect_spread();
+        self.next_switch = Instant::now() + SWITCH_INTERVAL + jitter(spread);
     }
 
     /// When to call [`Self::switch_targets`].
@@ -286,6 +290,22 @@ mod tests {
             calls_by_second[failover.retry_delay(true).as_secs() as usize] += 1;
         }
         assert!(calls_by_second.iter().all(|calls| *calls < 2_500), "{calls_by_second:?}");
+    }
+
+    #[test]
+    fn nodes_return_to_a_manager_at_a_rate_that_it_can_admit() {
+        for (nodes, within_seconds) in [(100, 20), (10_000, 70)] {
+            let mut failover = Failover::default();
+            failover.set_cluster_size(ClusterSize { nodes });
+            let mut calls_by_second = BTreeMap::new();
+            for _ in 0..nodes / 3 {
+                failover.schedule_switch();
+                let delay = failover.next_switch() - Instant::now();
+                *calls_by_second.entry(delay.as_secs()).or_insert(0) += 1;
+            }
+            let is_paced = |(second, calls): (&u64, &u32)| *second < within_seconds && *calls < 120;
+            assert!(calls_by_second.iter().all(is_paced), "{calls_by_second:?}");
+        }
     }
 
     #[test]
