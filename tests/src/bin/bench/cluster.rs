@@ -39,7 +39,8 @@ pub(crate) fn measure() -> Vec<Figure> {
         LEVELS.iter().map(|level| create_figure(&managers, &runtime, *level)).collect();
     figures.push(steady(&managers, &runtime));
     figures.push(failover(&mut managers, &runtime));
-    figures.extend(newcomer(&mut managers, &runtime));
+    drop(managers);
+    figures.extend(newcomer(&runtime));
     figures
 }
 
@@ -162,13 +163,17 @@ fn wait_for_catch_up(observer: &Cluster, follower: &Cluster) {
     });
 }
 
-/// Adds a manager to a cluster with 100,000 secrets of 1 KiB. The new manager receives the secrets
-/// as a snapshot, and later changes as log entries. After that, it is restarted.
-fn newcomer(managers: &mut Vec<Cluster>, runtime: &Runtime) -> Vec<Figure> {
-    let leader = Cluster::leader(managers);
+/// Adds a manager to a new cluster with 100,000 secrets of 1 KiB. After that, it is restarted.
+///
+/// The new manager receives all secrets in one snapshot, which needs the most memory. Without the new
+/// store keys, the size of the last snapshot would depend on the speed of the earlier writes.
+fn newcomer(runtime: &Runtime) -> Vec<Figure> {
+    let mut managers = Cluster::start_many(3);
+    let leader = Cluster::leader(&managers);
     let operators = runtime.block_on(connect(managers[leader].socket(), CALLERS));
     let names = (0..SECRETS).map(|number| format!("n{number}"));
     runtime.block_on(create_all(&operators, names, TIMEOUT));
+    managers[leader].ok(["cluster", "rotate-store-keys", "--wait"]);
     let filled = memory(managers[leader].manager().pid());
     let started = Instant::now();
     let newcomer = managers[leader].join();
