@@ -1,4 +1,4 @@
-// A pool of HikariCP for scripts/rotations, set up as docs/reference/rotator.md says.
+// A pool of HikariCP for scripts/long/rotations, set up as docs/reference/rotator.md says.
 
 import com.zaxxer.hikari.HikariDataSource;
 import java.io.File;

@@ -1,4 +1,4 @@
-// A pool of Node's pg for scripts/rotations, set up as docs/reference/rotator.md says.
+// A pool of Node's pg for scripts/long/rotations, set up as docs/reference/rotator.md says.
 
 const fs = require('fs')
 const pg = require('pg')

@@ -1,4 +1,4 @@
-"""A pool of SQLAlchemy or asyncpg for scripts/rotations, set up as docs/reference/rotator.md says."""
+"""A pool of SQLAlchemy or asyncpg for scripts/long/rotations, set up as docs/reference/rotator.md says."""
 
 import asyncio
 import importlib

@@ -1,5 +1,5 @@
 //! The data of each release stays usable. `golden/RELEASE.tar.gz` has all data that a release left on
-//! its disks, and `golden/RELEASE.txt` has what the release answered about them. `scripts/make-golden`
+//! its disks, and `golden/RELEASE.txt` has what the release answered about them. `scripts/release/make-golden`
 //! makes such a set, and says what is in it. Never change a set: add one for each release.
 
 use std::collections::{BTreeMap, BTreeSet};
@@ -48,7 +48,7 @@ fn each_release_has_its_test() {
 /// Managers, nodes, contexts and backups open. Tasks read the same values as before.
 #[track_caller]
 fn assert_opens(release: &str) {
-    let script = golden().join("../../scripts/make-golden");
+    let script = golden().join("../../scripts/release/make-golden");
     let keyhole = keyhole_tests::keyhole_binary();
     let mut check = Command::new(script);
     let done = check.arg("--check").arg(keyhole).arg(golden().join(release)).output().unwrap();

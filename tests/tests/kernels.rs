@@ -1,4 +1,4 @@
-//! What a node does on every kernel that it supports. `scripts/kernels` runs this file on older
+//! What a node does on every kernel that it supports. `scripts/long/kernels` runs this file on older
 //! kernels than that of the machine.
 
 use std::collections::BTreeSet;

@@ -131,7 +131,7 @@ def layer_violations(root: pathlib.Path, layers: list[set[str]], path: str = "cr
         if module == "lib":
             continue
         if module not in layer:
-            found.append(f"{source}: module {module} has no layer; give it one in scripts/dependency-rule.py")
+            found.append(f"{source}: module {module} has no layer; give it one in scripts/lib/dependency-rule.py")
             continue
         for other in sorted(sibling_imports(source, root, path)):
             if other in layer and layer[other] < layer[module]:

@@ -1,6 +1,6 @@
 # shellcheck shell=bash
 # What scripts check before a long build. Source it in the root directory of the clone.
-. scripts/privileges.sh
+. scripts/lib/privileges.sh
 
 fail() { echo "${0##*/}: $*" >&2; exit 1; }
 

@@ -20,7 +20,7 @@ import sys
 import threading
 import time
 
-FOLDER = pathlib.Path(__file__).resolve().parent.parent / "docs" / "pictures"
+FOLDER = pathlib.Path(__file__).resolve().parents[2] / "docs" / "pictures"
 LOOP_SECONDS = 20
 # Each picture has its own background, because a page's colours need not be those of the system.
 # The colours are plain rules, because librsvg knows no CSS variables and would draw everything black.
@@ -113,7 +113,7 @@ def main() -> None:
         if "--check" not in sys.argv:
             picture.write_text(drawn, "utf-8")
         elif picture.read_text("utf-8") != drawn:
-            sys.exit(f"pictures: {picture.name} is out of date; run scripts/pictures.py")
+            sys.exit(f"pictures: {picture.name} is out of date; run scripts/docs/pictures.py")
 
 
 main()
