@@ -7,7 +7,7 @@ from cluster import Cluster, container, volume
 from machine import ROOT
 from wait import until
 
-APP = (ROOT / "tests/rollout/app.sh").read_text()
+APP = (ROOT / "tests/fixtures/rollout/app.sh").read_text()
 MONITOR_SECONDS = 3
 RESTARTS = f"--pods shop/web --on-rotate restart --update-monitor {MONITOR_SECONDS}s"
 
@@ -67,7 +67,7 @@ class Deployment:
         self.cluster.run(f"kubectl expose -n shop deployment/{name} --port 8080 --cluster-ip None")
         self.cluster.run(f"{watch} {form} > >({save}) & echo $! >{name}.pids")
         until("the addresses", lambda: len(self.cluster.run(f"cat {name}.pods").split()) == self.replicas)
-        client = f"python3 tests/rollout/client.py {name}.pods"
+        client = f"python3 tests/fixtures/rollout/client.py {name}.pods"
         self.cluster.run(f"{client} >{name}.served & echo $! >>{name}.pids")
         until("the client", lambda: self.cluster.run(f"grep good {name}.served"))
 

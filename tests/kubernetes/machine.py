@@ -34,7 +34,7 @@ class Machine:
 
     def boot(self) -> None:
         unshare = ["unshare", "--cgroup", "--net", "--pid", "--mount", "--uts", "--ipc", "--fork"]
-        boot = [f"{ROOT}/tests/machine/boot", str(self.shared), os.environ["MACHINES_LAYERS"], str(self.disk)]
+        boot = [f"{ROOT}/tests/fixtures/machine/boot", str(self.shared), os.environ["MACHINES_LAYERS"], str(self.disk)]
         with self.disk.with_suffix(".log").open("w") as log:
             command = [*in_cgroup(self.cgroup), *unshare, *boot]
             pid = subprocess.Popen(command, stdin=subprocess.DEVNULL, stdout=log, stderr=log, start_new_session=True).pid

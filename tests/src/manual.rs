@@ -13,8 +13,8 @@ use crate::command::CommandOutput;
 use crate::systemd::Systemd;
 use crate::test_env::TestEnv;
 
-/// Shell functions for the setup scripts in `tests/manual`.
-const FUNCTIONS: &str = include_str!("../manual/functions.sh");
+/// Shell functions for the setup scripts in `tests/fixtures/manual`.
+const FUNCTIONS: &str = include_str!("../fixtures/manual/functions.sh");
 
 /// Machines on one network: `manager-N` has the address 10.0.0.N, `node-N` 10.0.0.1N, and `server-N`
 /// 10.0.0.2N. Servers have the image of Gitea in `/tmp/test/gitea.tar`.
@@ -84,7 +84,7 @@ impl Machines {
             copy.args([
                 "-r",
                 "/usr/local/lib/keyhole-tests",
-                concat!(env!("CARGO_MANIFEST_DIR"), "/login"),
+                concat!(env!("CARGO_MANIFEST_DIR"), "/fixtures/login"),
             ])
             .arg(crate::binary::client_binary())
             .arg(machine.dir());

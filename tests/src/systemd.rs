@@ -19,7 +19,7 @@ use crate::engine::busybox;
 use crate::test_env::{SmallDisk, TestEnv};
 use crate::wait;
 
-const BOOT: &str = include_str!("../machine/boot");
+const BOOT: &str = include_str!("../fixtures/machine/boot");
 
 /// The settings that a machine needs only because it runs inside another one.
 const NESTING: &str = r#"

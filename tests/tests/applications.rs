@@ -1,5 +1,5 @@
 //! Real applications from Debian's packages survive rotations of their database password, while a
-//! client polls them. Their files are in `tests/applications`.
+//! client polls them. Their files are in `tests/fixtures/applications`.
 
 use std::fs;
 use std::time::Duration;
@@ -25,7 +25,7 @@ struct Site(Systemd);
 impl Site {
     fn boot(test_env: &TestEnv, units: &[(&str, &str)]) -> Self {
         let machine = Systemd::boot(test_env, units);
-        let client = include_str!("../applications/poll.py");
+        let client = include_str!("../fixtures/applications/poll.py");
         fs::write(machine.dir().join("poll.py"), client).unwrap();
         machine.ok("keyhole cluster init --advertise 127.0.0.1:7070");
         machine.ok("keyhole cluster backup -r $(age-keygen | age-keygen -y) /tmp/backup.age");
@@ -82,7 +82,8 @@ fn three_units_of_django_under_gunicorn_restart_one_at_a_time() {
     let test_env = TestEnv::new();
     let site = Site::boot(&test_env, &[("web@.service", GUNICORN)]);
     let machine = &site.0;
-    fs::write(machine.dir().join("shop.py"), include_str!("../applications/shop.py")).unwrap();
+    fs::write(machine.dir().join("shop.py"), include_str!("../fixtures/applications/shop.py"))
+        .unwrap();
     machine.ok("install -m 644 /tmp/test/shop.py /srv && systemctl enable --now postgresql");
     site.wait_for("pg_isready");
     machine.ok("su -l postgres -c 'createuser shop && createdb -O shop shop'");
@@ -116,7 +117,7 @@ fn three_units_of_django_under_gunicorn_restart_one_at_a_time() {
 fn wordpress_in_compose_serves_with_each_new_login() {
     let test_env = TestEnv::new();
     let site = Site::boot(&test_env, &[]);
-    site.compose_up(include_str!("../applications/wordpress.yaml"));
+    site.compose_up(include_str!("../fixtures/applications/wordpress.yaml"));
     let url = "http://localhost:8080";
     site.wait_for(&format!("curl -fsS {url}/wp-admin/install.php | grep 'Site Title'"));
     site.0.ok(&format!(

@@ -88,7 +88,7 @@ fn passphrase_files_tolerate_editor_differences() {
 #[ignore = "needs root"]
 fn a_backup_of_an_earlier_version_opens_with_its_passphrase_file() {
     let test_env = TestEnv::new();
-    let golden = PathBuf::from(env!("CARGO_MANIFEST_DIR")).join("golden");
+    let golden = PathBuf::from(env!("CARGO_MANIFEST_DIR")).join("fixtures/golden");
     let all = [
         ("backup-plain.age", "correct horse\n"),
         ("backup-notepad.age", "\u{feff}correct horse\r\n"),
@@ -114,7 +114,7 @@ fn a_backup_of_an_earlier_version_opens_with_its_passphrase_file() {
 #[ignore = "needs root"]
 fn a_slow_machine_restores_what_a_fast_one_backed_up() {
     let test_env = TestEnv::new();
-    let golden = Path::new(env!("CARGO_MANIFEST_DIR")).join("golden/backup-plain.age");
+    let golden = Path::new(env!("CARGO_MANIFEST_DIR")).join("fixtures/golden/backup-plain.age");
     let mut command = plain_command();
     move_clock(&mut command, 1);
     command.env("FAKETIME", "+0 x2000").args(["cluster", "restore", "--from"]).arg(golden);

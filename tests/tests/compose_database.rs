@@ -316,7 +316,7 @@ fn a_copied_login_stays_valid_until_the_configuration_reads_the_secret() {
     let machine = &project.0;
     let write =
         |name: &str, text: &str| fs::write(machine.dir().join("shop").join(name), text).unwrap();
-    write("index.php", include_str!("../applications/installer.php"));
+    write("index.php", include_str!("../fixtures/applications/installer.php"));
     machine.ok("sed -i 's/while sleep 0.5/while sleep 999/' /tmp/test/shop/compose.override.yaml");
     project.compose("up -d web");
     let request = "docker exec -w /project shop-web-1 sh -c '/usr/bin/php8.? -n -d extension=mysqlnd -d extension=mysqli index.php'";

@@ -42,7 +42,7 @@ fn load_state(data: &Path) -> Result<NodeState, String> {
 /// Creates the input directory of the program `node_files`, with an identity and the path of a cgroup.
 fn create_input(test_env: &TestEnv) -> std::path::PathBuf {
     let dir = test_env.dir().join("given");
-    let golden = Path::new(env!("CARGO_MANIFEST_DIR")).join("golden/node.identity");
+    let golden = Path::new(env!("CARGO_MANIFEST_DIR")).join("fixtures/golden/node.identity");
     fs::create_dir(&dir).expect("the ground is ours");
     fs::copy(golden, dir.join("identity")).expect("the folder is ours");
     let private = std::os::unix::fs::PermissionsExt::from_mode(0o600);

@@ -4,7 +4,7 @@
 //! this file on the machine of the last command.
 //!
 //! What a page takes for granted, such as a running cluster or a lost machine, is in its *scene*,
-//! `tests/manual/DIR/PAGE.txt`. So are checks that the reader need not see. There, a line `@ TEXT` says that
+//! `tests/fixtures/manual/DIR/PAGE.txt`. So are checks that the reader need not see. There, a line `@ TEXT` says that
 //! the next commands run when the reader comes to this text, and a bare `@` stands for the end.
 
 use std::fs;
@@ -54,7 +54,7 @@ enum Action {
 /// The commands of a scene, each with the line of the page before which it runs.
 fn scene(name: &str, page: &str) -> Vec<(usize, Action)> {
     let name = Path::new(name.trim_start_matches("docs/")).with_extension("txt");
-    let path = root().join("tests/manual").join(name);
+    let path = root().join("tests/fixtures/manual").join(name);
     let scene = format!("\n{}", fs::read_to_string(path).unwrap_or_default());
     let mut actions = Vec::new();
     let mut at = 0;

@@ -6,7 +6,8 @@ use keyhole_tests::systemd::Systemd;
 fn run(scenes: &[&str]) {
     let test_env = TestEnv::new();
     let machine = Systemd::boot(&test_env, &[]);
-    std::fs::write(machine.dir().join("scenes"), include_str!("../rollout/fallback.sh")).unwrap();
+    std::fs::write(machine.dir().join("scenes"), include_str!("../fixtures/rollout/fallback.sh"))
+        .unwrap();
     machine.start_manager("one");
     machine.ok("systemctl start keyhole-node");
     for scene in scenes {

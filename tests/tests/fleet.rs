@@ -29,7 +29,8 @@ fn wait_for_status(cluster: &Cluster, text: &str) {
 #[test]
 #[ignore = "needs root"]
 fn a_machine_joins_early_expires_returns_and_shuts_down() {
-    run(&std::fs::read_to_string(concat!(env!("CARGO_MANIFEST_DIR"), "/fleet/life.txt")).unwrap());
+    run(&std::fs::read_to_string(concat!(env!("CARGO_MANIFEST_DIR"), "/fixtures/fleet/life.txt"))
+        .unwrap());
 }
 
 #[test]

@@ -18,7 +18,7 @@ use keyhole_tests::{Cluster, NodeOptions, TestEnv};
 use prost::Message;
 
 fn golden(name: &str) -> PathBuf {
-    PathBuf::from(env!("CARGO_MANIFEST_DIR")).join("golden").join(name)
+    PathBuf::from(env!("CARGO_MANIFEST_DIR")).join("fixtures/golden").join(name)
 }
 
 fn is_writing() -> bool {

@@ -28,7 +28,7 @@ const SETS: [&str; 7] =
     [RELEASES[0], "4f0666a", RELEASES[1], RELEASES[2], RELEASES[3], RELEASES[4], RELEASES[5]];
 
 fn golden() -> PathBuf {
-    Path::new(env!("CARGO_MANIFEST_DIR")).join("golden")
+    Path::new(env!("CARGO_MANIFEST_DIR")).join("fixtures/golden")
 }
 
 #[test]
@@ -48,7 +48,7 @@ fn each_release_has_its_test() {
 /// Managers, nodes, contexts and backups open. Tasks read the same values as before.
 #[track_caller]
 fn assert_opens(release: &str) {
-    let script = golden().join("../../scripts/release/make-golden");
+    let script = golden().join("../../../scripts/release/make-golden");
     let keyhole = keyhole_tests::keyhole_binary();
     let mut check = Command::new(script);
     let done = check.arg("--check").arg(keyhole).arg(golden().join(release)).output().unwrap();

@@ -19,7 +19,7 @@ pub(super) fn old_cluster(name: &str) -> Cluster {
 
 pub(super) fn old_data(name: &str) -> Arc<TestEnv> {
     let test_env = Arc::new(TestEnv::new());
-    let archive = concat!(env!("CARGO_MANIFEST_DIR"), "/golden/old-levels.tar.gz");
+    let archive = concat!(env!("CARGO_MANIFEST_DIR"), "/fixtures/golden/old-levels.tar.gz");
     let mut tar = Command::new("tar");
     assert!(tar.args(["-xzf", archive, "-C"]).arg(test_env.dir()).status().unwrap().success());
     std::fs::rename(test_env.dir().join(name), test_env.dir().join("m")).unwrap();

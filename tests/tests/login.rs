@@ -123,7 +123,11 @@ impl Team {
 
 fn start_provider(cluster: &Cluster, port: &str) -> (Daemon, String) {
     let mut command = Command::new("node");
-    command.args([concat!(env!("CARGO_MANIFEST_DIR"), "/login/provider.mjs"), "127.0.0.1", port]);
+    command.args([
+        concat!(env!("CARGO_MANIFEST_DIR"), "/fixtures/login/provider.mjs"),
+        "127.0.0.1",
+        port,
+    ]);
     command.current_dir(cluster.test_env().dir());
     let provider = Daemon::start(cluster.test_env(), "provider", command);
     let port = wait::until_started("the provider", || {

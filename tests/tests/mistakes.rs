@@ -1,4 +1,4 @@
-//! Types the mistakes of a newcomer, and compares the answers with `tests/mistakes.txt`. The
+//! Types the mistakes of a newcomer, and compares the answers with `tests/fixtures/mistakes.txt`. The
 //! commands run in order against one cluster, so they depend on each other.
 //!
 //! To add a mistake, append a line `$ COMMAND`. `KEYHOLE_GOLDEN=write` rewrites the answers. Review
@@ -11,7 +11,7 @@ use std::process::Command;
 use keyhole_tests::{Cluster, CommandOutput, Node, NodeOptions, keyhole_binary, run};
 use regex::Regex;
 
-const TRANSCRIPT: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/mistakes.txt");
+const TRANSCRIPT: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/fixtures/mistakes.txt");
 
 /// The secret values that the commands contain.
 const VALUES: [&str; 3] = ["hunter2", "hunter3", "newpassword"];

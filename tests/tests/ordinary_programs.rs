@@ -54,7 +54,8 @@ fn good_values_cause_no_warning_in_common_programs() {
     install_wsgi_app(&machine);
     keyhole_tests::engine::busybox(&machine.dir().join("image"), &[]);
     machine.ok(crate::boots::PODMAN);
-    fs::write(machine.dir().join("programs"), include_str!("../rollout/programs.sh")).unwrap();
+    fs::write(machine.dir().join("programs"), include_str!("../fixtures/rollout/programs.sh"))
+        .unwrap();
     machine
         .ok("cd /tmp/test && bash programs pair one && bash programs pair two && printf two >two");
     machine

@@ -73,7 +73,7 @@ fn gunicorn_unit() -> &'static str {
 }
 
 pub(super) fn install_wsgi_app(machine: &Systemd) {
-    fs::write(machine.dir().join("app.py"), include_str!("../rollout/wsgi.py")).unwrap();
+    fs::write(machine.dir().join("app.py"), include_str!("../fixtures/rollout/wsgi.py")).unwrap();
     machine.ok("install -D -t /srv/web /tmp/test/app.py");
 }
 
@@ -100,7 +100,8 @@ impl Site {
         for (machine, number) in machines.iter().zip(1..) {
             machine.ok(&format!("hostname host{number} && hostname >/etc/hostname"));
             machine.attach_to_bridge(&machines[2], &number.to_string());
-            fs::write(machine.dir().join("app"), include_str!("../rollout/app.sh")).unwrap();
+            fs::write(machine.dir().join("app"), include_str!("../fixtures/rollout/app.sh"))
+                .unwrap();
             install_wsgi_app(machine);
         }
         let token = machines[0]
@@ -210,7 +211,8 @@ impl Site {
 
     fn start_client(&self) {
         let client = &self.machines[2];
-        fs::write(client.dir().join("client.py"), include_str!("../rollout/client.py")).unwrap();
+        fs::write(client.dir().join("client.py"), include_str!("../fixtures/rollout/client.py"))
+            .unwrap();
         fs::write(client.dir().join("addresses"), addresses()).unwrap();
         client.ok("systemd-run -p StandardOutput=file:/tmp/test/served /usr/bin/python3 /tmp/test/client.py /tmp/test/addresses");
         client.wait_until("the client", "grep good /tmp/test/served");

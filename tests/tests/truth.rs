@@ -16,7 +16,7 @@ use rustix::process::{Pid, Signal, kill_process};
 
 use crate::history::Rng;
 
-const HOLDER: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/programs/holder.py");
+const HOLDER: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/fixtures/programs/holder.py");
 /// Commands that start no process, and commands that do.
 const READS: [&str; 4] = ["read", "thread", "keep", "substitute"];
 const SPAWNS: [&str; 4] = ["fork", "fork", "daemon", "pipe"];

@@ -15,7 +15,7 @@ const META: TableDefinition<'_, &str, &[u8]> = TableDefinition::new("meta");
 
 fn old_dir() -> (TempDir, Kek) {
     let dir = tempfile::tempdir().unwrap();
-    let archive = concat!(env!("CARGO_MANIFEST_DIR"), "/../tests/golden/manager.tar.gz");
+    let archive = concat!(env!("CARGO_MANIFEST_DIR"), "/../tests/fixtures/golden/manager.tar.gz");
     let status = Command::new("tar").args(["-xzf", archive, "-C"]).arg(dir.path()).status();
     assert!(status.unwrap().success());
     let kek = Kek::open(&dir.path().join("kek")).unwrap();

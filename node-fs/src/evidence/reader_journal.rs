@@ -214,7 +214,7 @@ mod tests {
 
     #[test]
     fn a_table_of_format_1_is_taken_over_from_the_file_and_from_the_journal() {
-        let released = include_bytes!("../../../tests/golden/node-files-0.5/readers");
+        let released = include_bytes!("../../../tests/fixtures/golden/node-files-0.5/readers");
         let saved: SavedReaders = crate::memory::state_file::decode(released).unwrap();
         let encoded = &saved.format_1.unwrap()[..];
         let dir = tempfile::tempdir().unwrap();

@@ -134,7 +134,8 @@ mod tests {
     use super::*;
 
     /// An identity whose certificate expired on 23 November 2026.
-    const EXPIRED: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/../tests/golden/node.identity");
+    const EXPIRED: &str =
+        concat!(env!("CARGO_MANIFEST_DIR"), "/../tests/fixtures/golden/node.identity");
 
     #[test]
     fn a_later_worker_calls_no_manager_before_it_serves_however_old_its_certificate_is() {

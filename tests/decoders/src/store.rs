@@ -34,7 +34,7 @@ struct Content {
 /// The store that the test `formats` opens with a real manager.
 static GOLDEN: LazyLock<Golden> = LazyLock::new(|| {
     let dir = tempfile::tempdir().expect("there is room");
-    let archive = Path::new(env!("CARGO_MANIFEST_DIR")).join("../golden/manager.tar.gz");
+    let archive = Path::new(env!("CARGO_MANIFEST_DIR")).join("../fixtures/golden/manager.tar.gz");
     let mut tar = Command::new("tar");
     tar.arg("-xzf").arg(archive).arg("-C").arg(dir.path());
     assert!(tar.status().expect("tar is there").success(), "{tar:?}");

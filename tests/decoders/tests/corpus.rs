@@ -96,8 +96,9 @@ fn seeds(name: &str) -> Vec<Vec<u8>> {
     let golden = records("manager/store/src/codec/golden.txt");
     let commands = with_kind(&golden, "command");
     let rows = with_kind(&golden, "row");
-    let dispatch = records("tests/golden/dispatch.txt");
-    let identity = fs::read(repository().join("tests/golden/node.identity")).expect("it is there");
+    let dispatch = records("tests/fixtures/golden/dispatch.txt");
+    let identity =
+        fs::read(repository().join("tests/fixtures/golden/node.identity")).expect("it is there");
     let node_identity = v1::NodeIdentity::decode(&*identity).expect("it is one");
     let text = |lines: &[&str]| lines.iter().map(|line| line.as_bytes().to_vec()).collect();
     match name {
@@ -169,7 +170,8 @@ fn seeds(name: &str) -> Vec<Vec<u8>> {
 
 /// A state file that a node of release 0.3 has written.
 fn node_file(name: &str) -> Vec<u8> {
-    fs::read(repository().join("tests/golden/node-files-0.3").join(name)).expect("it is there")
+    fs::read(repository().join("tests/fixtures/golden/node-files-0.3").join(name))
+        .expect("it is there")
 }
 
 #[test]

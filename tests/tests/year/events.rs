@@ -23,7 +23,7 @@ pub(super) struct EventKind {
 
 const APPLICATIONS: &[&str] = &["web", "proxy", "shop"];
 const MACHINES: &[&str] = &["manager", "web", "proxy", "shop", "database"];
-/// How `tests/rollout/wsgi.py` fails with a value that begins like this.
+/// How `tests/fixtures/rollout/wsgi.py` fails with a value that begins like this.
 const FAILURES: &[&str] = &["raise", "exit", "500", "hang"];
 
 pub(super) const SECRET_EVENTS: &[EventKind] = &[

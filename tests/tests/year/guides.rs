@@ -32,7 +32,7 @@ fn copy_from(page: &str, name: &str, host: &Host) {
 pub(super) fn set_up(site: &Site) {
     let laptop = &site.laptop;
     site.install(laptop, Release::Previous);
-    laptop.share("poller.py", include_bytes!("../../year/poller.py"));
+    laptop.share("poller.py", include_bytes!("../../fixtures/year/poller.py"));
     laptop.ok("start_server tangd.socket && age-keygen -o backup.key");
 
     let first = create_manager(site, Release::Previous);
@@ -135,8 +135,8 @@ fn set_up_web(site: &Site) {
 }
 
 fn install_web(host: &Host) {
-    host.write("/srv/web/app.py", include_str!("../../year/app.py"));
-    host.write("/srv/web/wsgi.py", include_str!("../../rollout/wsgi.py"));
+    host.write("/srv/web/app.py", include_str!("../../fixtures/year/app.py"));
+    host.write("/srv/web/wsgi.py", include_str!("../../fixtures/rollout/wsgi.py"));
     copy_from("docs/rotate/health-checks.md", "/etc/systemd/system/web@.service", host);
     host.ok("systemctl add-wants multi-user.target web@8001");
 }
@@ -178,7 +178,10 @@ fn set_up_shop(site: &Site) {
     host.ok("engine && bash /tmp/test/databases import && bash /tmp/test/applications");
     host.ok("docker tag miniflux shop");
     host.write("/srv/shop/compose.yaml", &file_from("README.md", "compose.yaml"));
-    host.write("/srv/shop/compose.override.yaml", include_str!("../../year/compose.override.yaml"));
+    host.write(
+        "/srv/shop/compose.override.yaml",
+        include_str!("../../fixtures/year/compose.override.yaml"),
+    );
     // The database's machine has the first rotator, so `up` says how to allow a second one.
     site.laptop.until(HAS_DB);
     let refusal = host.run(&format!("{COMPOSE} up -d")).stdout;

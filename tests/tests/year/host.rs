@@ -39,7 +39,7 @@ impl Host {
             test_env,
         });
         host.power_on(hub);
-        host.share("functions", include_bytes!("../../manual/functions.sh"));
+        host.share("functions", include_bytes!("../../fixtures/manual/functions.sh"));
         host.with_system(|system| system.ok("mkdir /home/reader"));
         host.ok(&format!("hostname {name} && hostname >/etc/hostname"));
         host.ok(&format!("echo {} {name} >>/etc/hosts", host.address));

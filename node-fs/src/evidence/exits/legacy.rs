@@ -119,8 +119,8 @@ mod tests {
 
     #[test]
     fn the_two_files_of_release_0_4_become_one_record() {
-        let exits = include_bytes!("../../../../tests/golden/node-files-0.4/exits");
-        let trials = include_bytes!("../../../../tests/golden/node-files-0.4/trials");
+        let exits = include_bytes!("../../../../tests/fixtures/golden/node-files-0.4/exits");
+        let trials = include_bytes!("../../../../tests/fixtures/golden/node-files-0.4/trials");
         let mut table = Table::default();
         table.restore(decode(exits).unwrap());
         let saved: SavedCrashWatches = decode(trials).unwrap();
@@ -133,7 +133,7 @@ mod tests {
 
     #[test]
     fn the_file_of_release_0_3_is_imported_whole_and_only_once() {
-        let file = include_bytes!("../../../../tests/golden/node-files-0.3/trials");
+        let file = include_bytes!("../../../../tests/fixtures/golden/node-files-0.3/trials");
         let mut table = Table::default();
         for _ in 0..2 {
             let saved = SavedCrashWatches::from_release_0_3(file).unwrap();

@@ -355,7 +355,7 @@ fn the_memory_does_not_grow_with_the_number_of_changes() {
 
 /// What a worker of version 0.1.0 left in the first build that can hand its state on: the key, then
 /// the memory of values, then the state. Later versions have to read it.
-const GOLDEN: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/../tests/golden/node-state");
+const GOLDEN: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/../tests/fixtures/golden/node-state");
 const GOLDEN_VALUES_LEN: usize = 64;
 
 #[test]

@@ -5,7 +5,7 @@
 //! by name, through the variables of sd_listen_fds(3).
 //!
 //! If you change what is behind a descriptor, give it a new name. A newer program has to read the
-//! state of the previous version, and `tests/golden/node-state` has such a state.
+//! state of the previous version, and `tests/fixtures/golden/node-state` has such a state.
 //!
 //! Invariant: the old program keeps running until a dry run of the new program has read the node's
 //! state.

@@ -1,7 +1,7 @@
 //! What this program writes at a cluster level must contain only what the released managers of this
 //! level know. An older manager would drop an unknown field without a message.
 //!
-//! `tests/golden/store-0.proto` is `store.proto` as it was released for level 0. The release that
+//! `tests/fixtures/golden/store-0.proto` is `store.proto` as it was released for level 0. The release that
 //! brings a new level adds its own `store.proto` there, and to [`RELEASED`].
 
 use std::collections::BTreeSet;
@@ -15,11 +15,11 @@ use super::encoded_records;
 
 /// The messages of each released cluster level, beginning with level 0.
 const RELEASED: [&str; 5] = [
-    "../../tests/golden/store-0.proto",
-    "../../tests/golden/store-1.proto",
-    "../../tests/golden/store-2.proto",
-    "../../tests/golden/store-3.proto",
-    "../../tests/golden/store-4.proto",
+    "../../tests/fixtures/golden/store-0.proto",
+    "../../tests/fixtures/golden/store-1.proto",
+    "../../tests/fixtures/golden/store-2.proto",
+    "../../tests/fixtures/golden/store-3.proto",
+    "../../tests/fixtures/golden/store-4.proto",
 ];
 
 fn pool(file: &str) -> DescriptorPool {
