@@ -1,4 +1,4 @@
-"""Random good and bad values for a Deployment, judged by a client (G38 and G40). See tests/tests/rollout.rs."""
+"""Random good and bad values for a Deployment, judged by a client (G38 and G40). See tests/tests/rollouts/random_values.rs."""
 
 import os
 import random

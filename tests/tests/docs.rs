@@ -15,8 +15,8 @@ use keyhole_tests::manual::Machines;
 use keyhole_tests::transcript::{Block, HOST_NAME, Step, blocks};
 use regex::Regex;
 
-/// Blocks that this test does not type. CI runs the demo and the tests, `newcomer.rs` builds and
-/// installs the package, and `docker.rs` types the lines for a Swarm.
+/// Blocks that this test does not type. CI runs the demo and the tests, `install/newcomer.rs` builds and
+/// installs the package, and `containers/swarm.rs` types the lines for a Swarm.
 const TESTED_ELSEWHERE: [&str; 7] = [
     "sudo apt update ",
     "apt install -y docker-compose ",

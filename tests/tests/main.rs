@@ -1,130 +1,47 @@
-//! All cross-process tests are one program with a module for each file. So cargo links only one
-//! program. `scripts/test --test system disk::` runs the tests of one file, here `disk.rs`.
+//! All cross-process tests are one program, so cargo links only once. Each feature has a directory, and
+//! `scripts/test --test system audit::` runs its tests. `audit::queries::` selects one file.
 
-mod applications;
-mod apply;
+mod access;
 mod audit;
-mod audit_questions;
-mod audit_truth;
 mod backup;
-mod backup_keys;
-mod bad_input;
-mod bad_values;
-mod boots;
-mod ca;
-mod canary;
-mod cli_bad_input;
-mod cli_contract;
-mod cli_terminal;
-mod compose;
-mod compose_database;
-mod compose_hooks;
-mod compose_keys;
-mod compose_second_day;
+mod cli;
+mod cluster;
+mod compatibility;
 mod containers;
-mod copies;
-mod cpu_weight;
-mod demo;
-mod dev;
-mod disk;
-mod disk_join;
-mod disk_node;
-mod disk_restore;
-mod docker;
-mod docker_oracle;
+mod disk_faults;
 mod docs;
-mod edits;
-mod env_readers;
-mod failover;
-mod fallback;
-mod fleet;
-mod formats;
-mod golden;
+mod file_system;
 mod harness;
-mod history;
-mod isolation;
-mod kernels;
-mod key_files;
-mod kubelet;
-mod late_files;
-mod late_reports;
-mod leak;
-mod levels;
-mod limits;
-mod load;
-mod lock;
-mod login;
-mod main_path;
-mod main_path_errors;
-mod main_path_life;
-mod managers;
-mod managers_keys;
-mod many_secrets;
-mod maximums;
-mod meaning;
-mod membership;
-mod metrics;
-mod mistakes;
-mod model;
-mod month;
-mod moved_managers;
-mod mysql_clients;
-mod newcomer;
-mod node_audit;
-mod offline;
-mod old_disks;
-mod operators;
-mod ordinary_programs;
-mod packages;
-mod problems;
-mod quoting;
-mod readers;
-mod recovery;
-mod reload;
-mod restart;
-mod rollout;
+mod install;
+mod node;
+mod rollouts;
 mod rotator;
-mod run_user;
-mod sandbox;
-mod search_path;
-mod selinux;
-mod semantics_attrs;
-mod semantics_caller;
-mod semantics_dirs;
-mod semantics_document;
-mod semantics_mutations;
-mod semantics_names;
-mod semantics_open;
-mod semantics_read;
-mod semantics_versions;
-mod service_file;
-mod setup;
-mod shred;
+mod security;
 mod status;
-mod store_products;
-mod stores;
 mod systemd;
-mod task_directories;
-mod templates;
-mod troubles;
-mod truth;
-mod ui;
-mod unlock;
-mod variables;
-mod volumes;
-mod waits;
-mod window;
-mod worker_death;
+mod values;
 mod year;
 
-/// A test file without a `mod` line above would not even be compiled.
+use std::fs;
+use std::path::{Path, PathBuf};
+
+/// A test file without a `mod` line would not even be compiled.
 #[test]
 fn every_file_is_a_module() {
-    let dir = std::path::Path::new(env!("CARGO_MANIFEST_DIR")).join("tests");
-    let main = std::fs::read_to_string(dir.join("main.rs")).unwrap();
-    for entry in std::fs::read_dir(dir).unwrap() {
-        let file = entry.unwrap().file_name().into_string().unwrap();
-        let module = format!("mod {};", file.trim_end_matches(".rs"));
-        assert!(file == "main.rs" || main.lines().any(|line| line == module), "{file} is not run");
+    assert_all_declared(&Path::new(env!("CARGO_MANIFEST_DIR")).join("tests"));
+}
+
+fn assert_all_declared(dir: &Path) {
+    let candidates: [PathBuf; 3] =
+        [dir.join("main.rs"), dir.join("mod.rs"), dir.with_extension("rs")];
+    let parent = candidates.into_iter().find(|file| file.exists()).expect("a module");
+    let declarations = fs::read_to_string(&parent).unwrap();
+    for entry in fs::read_dir(dir).unwrap() {
+        let path = entry.unwrap().path();
+        let line = format!("mod {};\n", path.file_stem().unwrap().display());
+        assert!(path == parent || declarations.contains(&line), "{} is not run", path.display());
+        if path.is_dir() {
+            assert_all_declared(&path);
+        }
     }
 }

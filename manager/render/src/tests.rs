@@ -1,4 +1,4 @@
-//! Known-answer tests. `tests/tests/quoting.rs` passes the output to real parsers.
+//! Known-answer tests. `tests/tests/values/quoting.rs` passes the output to real parsers.
 
 use proptest::prelude::*;
 

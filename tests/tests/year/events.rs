@@ -13,7 +13,7 @@ use super::host::Host;
 use super::login::Login;
 use super::site::{Release, Site};
 use super::{RECOVERY_TIMEOUT, advice, judge};
-use crate::history::Rng;
+use crate::cluster::linearizability::Rng;
 
 pub(super) struct EventKind {
     pub(super) name: &'static str,

@@ -7,7 +7,7 @@ use std::time::Duration;
 
 use super::events::{EventKind, OTHER_EVENTS, SECRET_EVENTS};
 use super::site::Site;
-use crate::history::Rng;
+use crate::cluster::linearizability::Rng;
 
 const MONTHS: usize = 12;
 const MAX_DELAY_MILLIS: usize = 10_000;

@@ -16,7 +16,7 @@ use keyhole_tests::{CommandOutput, wait};
 use super::RECOVERY_TIMEOUT;
 use super::clients::Clients;
 use super::host::Host;
-use crate::history::Rng;
+use crate::cluster::linearizability::Rng;
 
 const LAPTOP_NUMBER: usize = 99;
 

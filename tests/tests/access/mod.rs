@@ -1,0 +1,5 @@
+//! Who may do what: operators, their key files, and logins.
+
+mod key_files;
+pub(crate) mod login;
+pub(crate) mod operators;

@@ -1,0 +1,6 @@
+//! The audit logs of managers and nodes, and their queries.
+
+mod manager_log;
+mod node_log;
+mod queries;
+mod random_operators;

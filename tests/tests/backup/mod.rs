@@ -1,0 +1,4 @@
+//! Backups and restores.
+
+mod encryption;
+mod restore;

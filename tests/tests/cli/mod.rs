@@ -1,0 +1,16 @@
+//! The command line: everyday commands, their output, and their answers to mistakes.
+
+mod ambiguous_names;
+mod conventions;
+mod dev;
+mod everyday_commands;
+mod invalid_input;
+mod machine_errors;
+mod mistakes;
+mod run_user;
+mod search_path;
+mod secret_apply;
+mod service_file;
+mod side_effects;
+pub(crate) mod terminal;
+mod waits;

@@ -1,0 +1,12 @@
+//! Docker, Podman, Compose, Swarm and the kubelet.
+
+pub(crate) mod compose;
+mod compose_changes;
+mod compose_database;
+mod compose_hooks;
+mod compose_keys;
+mod docker_oracle;
+mod engines;
+mod kubelet;
+mod swarm;
+mod volumes;

@@ -1,0 +1,6 @@
+//! The demo, the packages, and setting up a cluster.
+
+mod demo;
+mod newcomer;
+mod packages;
+mod setup;

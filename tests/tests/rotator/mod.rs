@@ -1,0 +1,7 @@
+//! The rotator: database passwords, and syncs from external stores.
+
+mod applications;
+mod mysql_clients;
+pub(crate) mod postgres;
+mod store_products;
+pub(crate) mod sync;
