@@ -105,7 +105,7 @@ class Cluster(Machine):
     def report(self) -> str:
         logs = "kubectl logs -n keyhole -l app.kubernetes.io/name=keyhole --prefix --tail 25"
         events = "kubectl get events -A --field-selector type=Warning --sort-by .metadata.creationTimestamp | tail -n 20"
-        return self.attempt(f"kubectl get pods,pvc -A -o wide; {events}; {logs}; keyhole status")[1]
+        return self.attempt(f"set +e; kubectl get pods,pvc -A -o wide; {events}; {logs}; keyhole status")[1]
 
 
 @contextmanager

@@ -55,7 +55,7 @@ class Machine:
     def start(self, command: str, **streams: Any) -> "subprocess.Popen[str]":
         enter = [*in_cgroup(self.cgroup / "login"), "nsenter", "--target", self.init_pid, "--all"]
         environment = ["env", "-i", "-C", ENVIRONMENT["HOME"], *map("=".join, self.variables.items())]
-        return subprocess.Popen([*enter, *environment, "bash", "-o", "pipefail", "-c", command], text=True, **streams)
+        return subprocess.Popen([*enter, *environment, "bash", "-eo", "pipefail", "-c", command], text=True, **streams)
 
     def attempt(self, command: str, given: str = "") -> tuple[int, str]:
         """The exit code, and both outputs."""

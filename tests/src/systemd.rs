@@ -182,7 +182,7 @@ impl Systemd {
         let mut command = Command::new("sh");
         command.args(["-c", &link]);
         assert_eq!(run(command, b"").code, 0, "{link}");
-        hub.ok(&format!("ip link add hub type bridge; ip link set hub arp off up && ip link set line{number} master hub up"));
+        hub.ok(&format!("ip link show hub || ip link add hub type bridge; ip link set hub arp off up && ip link set line{number} master hub up"));
         self.ok(&format!("ip addr add 10.0.0.{number}/24 dev eth0 && ip link set eth0 up && ip route add default dev eth0"));
     }
 
@@ -194,7 +194,7 @@ impl Systemd {
     /// The command of [`Self::log_in`], for a caller that needs more time.
     pub fn login_command(&self, script: &str) -> Command {
         let enter =
-            r#"mkdir -p "$0" && echo 0 > "$0/cgroup.procs" && exec nsenter -t "$1" -a sh -c "$2""#;
+            r#"mkdir -p "$0" && echo 0 > "$0/cgroup.procs" && exec nsenter -t "$1" -a sh -ec "$2""#;
         let mut command = Command::new("sh");
         command.args(["-c", enter]).arg(self.cgroup.path().join("login"));
         command.args([&self.init_pid.to_string(), script]).env_clear().envs(ENVIRONMENT);
@@ -207,7 +207,8 @@ impl Systemd {
         format!("/proc/{}/root", self.init_pid).into()
     }
 
-    /// Runs a shell command inside.
+    /// Runs a shell command inside. A script stops at its first failure, as with `set -e`. That does not
+    /// cover a command after `!` or before `&&`, unless its list comes last.
     pub fn run(&self, script: &str) -> CommandOutput {
         run(self.command(script), b"")
     }
@@ -215,7 +216,7 @@ impl Systemd {
     /// A shell command inside, for another thread to run.
     pub fn command(&self, script: &str) -> Command {
         let mut command = Command::new("nsenter");
-        command.args(["-t", &self.init_pid.to_string(), "-a", "sh", "-c", script]);
+        command.args(["-t", &self.init_pid.to_string(), "-a", "sh", "-ec", script]);
         command.env_clear().envs(ENVIRONMENT);
         die_with_parent(&mut command, libc::SIGKILL);
         command

@@ -110,19 +110,22 @@ fn check(name: &str) {
     assert!(hidden.is_empty(), "the page hides these warnings:\n{}", hidden.join("\n"));
 }
 
+/// Whether a line of a page's output shows that its command fails.
+fn is_error(line: &str) -> bool {
+    (line.starts_with("keyhole: ") && !line.starts_with("keyhole: warning: "))
+        || line.starts_with("cat: ")
+        || line.contains("\"error\"")
+}
+
 fn type_step(machines: &mut Machines, step: &Step, location: &str) -> String {
     let Step { host, command, output, .. } = step;
     let looks =
         Regex::new(READ_ONLY_COMMANDS).unwrap().is_match(command) && !command.contains("--wait");
-    let is_error = |line: &String| {
-        line.starts_with("keyhole: ") || line.starts_with("cat: ") || line.contains("\"error\"")
-    };
+    let should_fail = output.iter().any(|line| is_error(line));
     let start = Instant::now();
     loop {
         let finished = machines.run(host, command);
-        if step.matches_output(&finished.stdout)
-            && (finished.code == 0 || output.iter().any(is_error))
-        {
+        if step.matches_output(&finished.stdout) && should_fail == (finished.code != 0) {
             println!("{:5.1} s {host}# {command}", start.elapsed().as_secs_f32());
             return finished.stdout;
         }

@@ -295,7 +295,8 @@ fn a_rotation_says_why_it_cannot_restart_a_container_and_then_continues() {
     project.wait_until_serving();
 
     machine.ok("mv /run/docker.sock /run/hidden.sock");
-    machine.ok("(keyhole secret rotate shop_db_login; echo exit code $?) >/tmp/said 2>&1 &");
+    machine
+        .ok("(set +e; keyhole secret rotate shop_db_login; echo exit code $?) >/tmp/said 2>&1 &");
     let wait_for = |text: &str| {
         wait::until_within(STEP_TIMEOUT, text, || {
             let said = machine.run("cat /tmp/said").stdout;

@@ -130,7 +130,7 @@ fn first_use(distribution: &str) {
     machine.ok("apt-get remove -y keyhole");
     assert_eq!(
         machine
-            .run("pgrep -x keyhole; findmnt /run/secrets; ls /run/docker/plugins/keyhole.sock")
+            .run("set +e; pgrep -x keyhole; findmnt /run/secrets; ls /run/docker/plugins/keyhole.sock")
             .stdout,
         ""
     );

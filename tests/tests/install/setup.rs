@@ -274,7 +274,7 @@ fn init_and_join_change_nothing_if_the_node_cannot_start() {
     let test_env = TestEnv::new();
     let machine = Systemd::boot(&test_env, &[]);
     let changes =
-        "find /var/lib/keyhole /etc/default/keyhole; systemctl is-enabled keyhole-manager";
+        "set +e; find /var/lib/keyhole /etc/default/keyhole; systemctl is-enabled keyhole-manager";
     let before = machine.run(changes).stdout;
     let option = |line| format!("echo KEYHOLE_NODE_RUN_{line} > /etc/default/keyhole");
     let join = "keyhole cluster join 127.0.0.1:7070";

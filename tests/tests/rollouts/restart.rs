@@ -68,7 +68,8 @@ fn a_rolling_restart_of_units_halts_at_the_first_failure() {
     systemd.wait_until("the report", "keyhole status --format json | grep '1 task is not updated'");
     wait_for_log(&systemd, "log", "stop");
     systemd.ok("rm /tmp/test/log.broken; systemctl restart a b");
-    systemd.wait_until("the report's end", "! keyhole status | grep RESTART");
+    systemd
+        .wait_until("the report's end", "said=$(keyhole status); ! echo \"$said\" | grep RESTART");
 }
 
 #[test]
@@ -124,7 +125,7 @@ fn a_failed_canary_is_started_again_and_a_job_is_left_alone() {
     wait_for_log(&systemd, "job", "one");
     systemd.ok("echo two | keyhole secret rotate pw -");
     wait_for_log(&systemd, "log", "one bad one two");
-    systemd.wait_until("the rollout", "! keyhole status | grep ROLLOUT");
+    systemd.wait_until("the rollout", "said=$(keyhole status); ! echo \"$said\" | grep ROLLOUT");
     assert!(
         systemd
             .run("keyhole secret status --wait=read --wait-timeout 2s pw")

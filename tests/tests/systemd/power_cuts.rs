@@ -203,7 +203,7 @@ fn wait_for_all(systemd: &Systemd) {
     }));
     if let Err(failure) = all {
         let state = systemd.run(
-            "keyhole task ls; docker ps -a; podman ps -a; systemctl list-jobs; \
+            "set +e; keyhole task ls; docker ps -a; podman ps -a; systemctl list-jobs; \
              systemctl list-units --failed; journalctl -b -n 200",
         );
         println!("{}{}", state.stdout, state.stderr);

@@ -43,7 +43,7 @@ StandardError=inherit
 KillMode=mixed
 ";
 /// Prints the executables of the node's processes, each once. Fails if the node does not answer.
-const NODE_PROGRAMS: &str = "set -e; keyhole node status > /dev/null
+const NODE_PROGRAMS: &str = "keyhole node status > /dev/null
 main=$(systemctl show -P MainPID keyhole-node); children=$(pgrep -P $main)
 for pid in $main $children; do readlink /proc/$pid/exe; done | sort -u";
 
