@@ -6,8 +6,9 @@
 
 use std::ffi::OsStr;
 use std::hash::{DefaultHasher, Hash, Hasher};
+use std::os::unix::process::CommandExt;
 use std::path::{Path, PathBuf};
-use std::process::Command;
+use std::process::{Child, Command, Stdio};
 
 use rustix::process::{Pid, Signal, kill_process};
 
@@ -41,6 +42,8 @@ const ENVIRONMENT: [(&str, &str); 2] =
 #[derive(Debug)]
 pub struct Systemd {
     daemon: Daemon,
+    /// See [`start_watchdog`].
+    watchdog: Child,
     init_pid: i32,
     dir: PathBuf,
     /// Removed with all cgroups of the machine, after its processes have exited.
@@ -91,13 +94,14 @@ impl Systemd {
         std::fs::create_dir_all(&dir).expect("the test owns the directory");
         // The cgroup is entered first, so that the new cgroup namespace begins there.
         let cgroup = TestCgroup::adopt(&test_env.cgroup().child("systemd"));
+        let watchdog = start_watchdog(cgroup.path());
         let enter = format!("echo 0 > {}/cgroup.procs", cgroup.path().display());
         let unshare = "exec unshare -C -n -p -m -u -i -f --propagation private bash -c \"$0\" boot";
         let mut command = Command::new("bash");
         command.args(["-c", &format!("{enter}; {unshare} \"$@\""), BOOT]);
         command.arg(&dir).arg(root).args(disk);
         let daemon = Daemon::start(test_env, "systemd", command);
-        let mut systemd = Self { daemon, init_pid: 0, dir, cgroup };
+        let mut systemd = Self { daemon, watchdog, init_pid: 0, dir, cgroup };
         systemd.init_pid = wait::until("the first process", || {
             systemd.daemon.children().first().copied().ok_or_else(|| "none yet".to_owned())
         });
@@ -294,7 +298,19 @@ impl Drop for Systemd {
             eprintln!("--- journal\n{}", self.run("timeout 10 journalctl -q -n 60").stdout);
         }
         self.kill();
+        // The next boot uses the same cgroup.
+        let _ = self.watchdog.kill();
+        let _ = self.watchdog.wait();
     }
+}
+
+/// Starts a process that kills the cgroup when its standard input closes, so when the test is killed.
+/// A signal would not do: `unshare` ignores SIGTERM, and systemd leaves the test's process group.
+fn start_watchdog(cgroup: &Path) -> Child {
+    let mut command = Command::new("sh");
+    command.args(["-c", r#"read -r _; echo 1 > "$0/cgroup.kill""#]).arg(cgroup).process_group(0);
+    command.stdin(Stdio::piped()).stdout(Stdio::null()).stderr(Stdio::null());
+    command.spawn().expect("any Linux has a shell")
 }
 
 fn debian_root() -> PathBuf {

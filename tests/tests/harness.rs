@@ -4,13 +4,17 @@
 
 use std::fs;
 use std::os::unix::fs::PermissionsExt;
+use std::os::unix::process::CommandExt;
+use std::path::Path;
+use std::process::Command;
 use std::sync::Arc;
 
+use keyhole_tests::systemd::Systemd;
 use keyhole_tests::{
-    EACCES, EBADF, ENOENT, Machine, Probe, ProbeRequest, ProbeResponse, TestCgroup, TestEnv,
-    mounts, wait,
+    Daemon, EACCES, EBADF, ENOENT, Machine, Probe, ProbeRequest, ProbeResponse, TestCgroup,
+    TestEnv, mounts, wait,
 };
-use rustix::process::{Pid, Signal, kill_process};
+use rustix::process::{Pid, Signal, kill_process, kill_process_group};
 
 fn setup() -> (Arc<TestEnv>, Probe) {
     let test_env = Arc::new(TestEnv::new());
@@ -175,4 +179,38 @@ fn a_cgroup_with_a_stubborn_process_is_removed() {
     drop(cgroup);
     assert!(!path.exists());
     drop(probe);
+}
+
+/// The test runs itself a second time, and ends that copy as nextest does after a timeout.
+#[test]
+#[ignore = "needs root"]
+fn a_killed_test_leaves_no_machine_running() {
+    const IS_COPY: &str = "KEYHOLE_TEST_TO_KILL";
+    let test_env = TestEnv::new();
+    if std::env::var_os(IS_COPY).is_some() {
+        let _machine = Systemd::boot(&test_env, &[]);
+        println!("\nbooted {}", test_env.cgroup().path().display());
+        loop {
+            std::thread::park();
+        }
+    }
+
+    let mut command = Command::new(std::env::current_exe().unwrap());
+    command.args(["--ignored", "--nocapture", "a_killed_test_leaves_no_machine_running"]);
+    command.env(IS_COPY, "1").env("TMPDIR", test_env.dir()).process_group(0);
+    let copy = Daemon::start(&test_env, "copy", command);
+    let path = wait::until_started("the machine", || {
+        let log = copy.log();
+        let line = log.lines().find_map(|line| line.strip_prefix("booted "));
+        line.map(str::to_owned).ok_or(log.clone())
+    });
+    let cgroup = TestCgroup::adopt(Path::new(&path));
+    let events = || fs::read_to_string(cgroup.path().join("cgroup.events")).unwrap();
+    assert!(events().contains("populated 1"));
+
+    kill_process_group(Pid::from_raw(copy.pid()).unwrap(), Signal::KILL).unwrap();
+    wait::until("the machine's end", || match events() {
+        events if events.contains("populated 0") => Ok(()),
+        events => Err(events),
+    });
 }
