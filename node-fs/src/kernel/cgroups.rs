@@ -180,7 +180,8 @@ impl CgroupRoot {
     pub fn path_of(&self, id: CgroupId) -> io::Result<PathBuf> {
         use std::os::fd::AsRawFd;
         let directory = sys::open_cgroup_by_id(&self.directory, id.0)?;
-        let path = std::fs::read_link(format!("/proc/self/fd/{}", directory.as_raw_fd()))?;
+        // With spare descriptors, this thread has a table of its own.
+        let path = std::fs::read_link(format!("/proc/thread-self/fd/{}", directory.as_raw_fd()))?;
         let found = self.id_of(&path)?;
         if found == id { Ok(path) } else { Err(Errno::STALE.into()) }
     }

@@ -15,7 +15,7 @@ use keyhole_view::{CallerMount, pod_of_cgroup, task_for_container_mount};
 use parking_lot::Mutex;
 
 use crate::kernel::cgroups::CgroupRoot;
-use crate::kernel::exhaustion::ok_unless_exhausted;
+use crate::kernel::exhaustion::{ok_unless_exhausted, retry_if_exhausted};
 use crate::kernel::mountinfo;
 use crate::serve::caller::CallerResolver;
 
@@ -73,14 +73,15 @@ impl VolumeUsers {
         if let Some(container) = self.seen.lock().admitted.get(&key) {
             return Ok(Some(container.clone()));
         }
-        let entries = ok_unless_exhausted(mountinfo::read_for(thread))?.unwrap_or_default();
+        let entries = retry_if_exhausted(|| mountinfo::read_for(thread));
+        let entries = ok_unless_exhausted(entries)?.unwrap_or_default();
         let mounts = entries
             .iter()
             .map(|entry| CallerMount { root: &entry.root, mount_point: &entry.mount_point });
         if !mounts.into_iter().any(|mount| task_for_container_mount(mount) == Some(volume)) {
             return Ok(None);
         }
-        let path = ok_unless_exhausted(self.cgroups.path_of(cgroup))?;
+        let path = ok_unless_exhausted(retry_if_exhausted(|| self.cgroups.path_of(cgroup)))?;
         let path = path.as_deref().and_then(|path| path.strip_prefix(self.cgroups.path()).ok());
         let Some(path) = path else { return Ok(None) };
         let container: Arc<str> = Path::new("/").join(path).to_string_lossy().into();

@@ -13,6 +13,7 @@ use keyhole_view::cgroup::{Runtime, identify};
 use keyhole_view::window::container_cgroup;
 
 use crate::kernel::cgroups::{CgroupRoot, processes_below};
+use crate::kernel::exhaustion::retry_if_exhausted;
 use crate::kernel::process_handle::started_at;
 use crate::kernel::processes::{ProcessStat, since_boot, tick};
 use crate::kernel::unit_reloads;
@@ -40,7 +41,7 @@ impl WindowGate {
         limit: Duration,
     ) -> io::Result<bool> {
         let cgroup = self.run_cgroup(task, container);
-        cgroup.map_or(Ok(false), |cgroup| all_started_after(&cgroup, limit))
+        cgroup.map_or(Ok(false), |cgroup| retry_if_exhausted(|| all_started_after(&cgroup, limit)))
     }
 
     /// `None` if the unit or container has no process.

@@ -13,6 +13,8 @@ use keyhole_node_fs::kernel::mountinfo;
 use keyhole_tests::{Machine, NodeOptions, Probe, in_task_directories, probe_binary, wait};
 use rustix::process::{Pid, Signal, kill_process};
 
+use crate::node::resource_limits::limit_files;
+
 /// A machine with the service `web`, whose only secret `pw` is `hunter2`, and with a volume for it.
 struct Volumes {
     machine: Machine,
@@ -266,5 +268,19 @@ fn a_mount_that_the_worker_has_not_answered_leaves_no_task() {
             volumes.request("Unmount", "one");
         }
         volumes.machine.wait_until("the task to end", || volumes.tasks() == 0);
+    });
+}
+
+#[test]
+#[ignore = "needs root"]
+fn a_container_reads_its_first_file_while_the_node_has_no_free_descriptor() {
+    in_task_directories(|| {
+        let volumes = Volumes::start();
+        let (probe, at) = volumes.container("one");
+        let worker = volumes.machine.node.worker().expect("a worker runs");
+        limit_files(worker, 5);
+        let read = probe.text(at.join("pw"));
+        limit_files(worker, 1000);
+        assert_eq!(read.as_deref(), Ok("hunter2"));
     });
 }

@@ -7,7 +7,7 @@ mod late_files;
 mod many_secrets;
 mod model;
 mod offline;
-mod resource_limits;
+pub(crate) mod resource_limits;
 mod selinux;
 mod task_directories;
 mod window;

@@ -6,7 +6,7 @@ use keyhole_tests::Machine;
 use rustix::process::{Pid, Resource, Rlimit, getrlimit, prlimit};
 
 /// Changes how many files a process may have open.
-fn limit_files(pid: i32, count: u64) {
+pub(crate) fn limit_files(pid: i32, count: u64) {
     let limit = Rlimit { current: Some(count), maximum: getrlimit(Resource::Nofile).maximum };
     prlimit(Pid::from_raw(pid), Resource::Nofile, limit).expect("root may");
 }
