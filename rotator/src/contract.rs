@@ -266,6 +266,10 @@ pub struct UsedBy {
     /// Whether the server counts every login. Otherwise the source could only sample its sessions.
     #[serde(default)]
     pub exact: bool,
+    /// Whether nobody ever logs in with such a credential, as with a signing key or a certificate.
+    /// Its holders alone then decide when it is revoked.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub no_logins: bool,
     /// The reason for each server that was not watched. Only a server that accepted no logins may
     /// be skipped.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]

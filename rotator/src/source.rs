@@ -79,7 +79,11 @@ impl SourcePaths {
     }
 
     pub fn is_built_in(&self, name: &str) -> bool {
-        !self.dir.join(name).exists()
+        self.custom_program(name).is_none()
+    }
+
+    pub fn custom_program(&self, name: &str) -> Option<PathBuf> {
+        Some(self.dir.join(name)).filter(|path| path.exists())
     }
 }
 

@@ -146,6 +146,8 @@ const VARIABLE_PATTERNS: &[(&str, &str)] = &[
     // Hashes, and revisions in the first incarnation.
     (r"\b[0-9a-f]{64}\b", r"[0-9a-f]{64}"),
     (r"\b1\.\d+\b", r"1\.\d+"),
+    // The number of a rotator's run.
+    (r"\b\d{12}-\d{20}\b", r"\d{12}-\d{20}"),
     // The incarnation after a restore, which is a time in seconds.
     (r"incarnation \d{10}\b", r"incarnation \d{10}"),
     (r"pid \d+", r"pid \d+"),

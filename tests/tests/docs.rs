@@ -167,6 +167,7 @@ pages! {
     rotate_certificates: "docs/rotate/certificates.md",
     rotate_compose_database: "docs/rotate/compose-database.md",
     rotate_database_passwords: "docs/rotate/database-passwords.md",
+    rotate_keys_and_certificates: "docs/rotate/keys-and-certificates.md",
     rotate_lets_encrypt: "docs/rotate/lets-encrypt.md",
     rotate_old_versions: "docs/rotate/old-versions.md",
     rotate_reload: "docs/rotate/reload.md",

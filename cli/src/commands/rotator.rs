@@ -247,11 +247,7 @@ impl RotatorCheckArgs {
     async fn run(self, global: &GlobalOptions, console: &mut Console) -> Result<(), Failure> {
         value::protect_process()?;
         let config = self.selected_config()?;
-        let admins = config.sources().filter_map(|(_, settings)| settings.get("admin")?.as_str());
-        let needs_task = !self.in_task && admins.map(PathBuf::from).any(|file| !file.exists());
-        if needs_task {
-            return Err(exec_as_task(global));
-        }
+        let refusal = if self.in_task { None } else { Some(exec_as_task(global)) };
 
         let cluster = RotatorClient::new(global, self.files.operator)?;
         let mut outcome = Ok(());
@@ -292,6 +288,11 @@ impl RotatorCheckArgs {
                 outcome = Err(Failure::reported());
             }
         }
+        if outcome.is_err()
+            && let Some(reason) = refusal
+        {
+            console.note(&format!("The check had no secrets of the service rotator: {reason}"));
+        }
         outcome
     }
 }
@@ -307,18 +308,26 @@ fn describe_login_test(name: &SecretName, login: &LoginTest) -> String {
     }
 }
 
-/// Runs this command again as a task of the service `rotator`, which has the logins of administrators
-/// in its `/run/secrets`. Returns only if that fails.
-fn exec_as_task(global: &GlobalOptions) -> Failure {
-    let mut command = Command::new("/proc/self/exe");
-    command.arg("--node-socket").arg(&global.node_socket).args([
-        "run",
-        "--service",
-        "rotator",
-        "--",
-    ]);
-    command.arg("/proc/self/exe").args(std::env::args_os().skip(1)).arg("--in-task");
-    Failure::new(format!("cannot start a task of the service rotator: {}", command.exec()))
+/// Runs this command again as a task of the service `rotator`, so that the sources find the same files in
+/// `/run/secrets` as in the unit. Returns the reason if this machine cannot start such a task.
+fn exec_as_task(global: &GlobalOptions) -> String {
+    let keyhole_as_task = || {
+        let mut command = Command::new("/proc/self/exe");
+        command.arg("--node-socket").arg(&global.node_socket);
+        command.args(["run", "--service", "rotator", "--", "/proc/self/exe"]);
+        command
+    };
+    // After `exec`, a refusal by the node would end the check.
+    match keyhole_as_task().arg("--version").output() {
+        Ok(tried) if tried.status.success() => {
+            let args = std::env::args_os().skip(1);
+            keyhole_as_task().args(args).arg("--in-task").exec().to_string()
+        }
+        Ok(tried) => {
+            String::from_utf8_lossy(&tried.stderr).trim().trim_start_matches("keyhole: ").to_owned()
+        }
+        Err(error) => error.to_string(),
+    }
 }
 
 impl RotatorUpdateArgs {

@@ -205,6 +205,7 @@ pub(super) async fn used<S: Server>(request: UsedRequest) -> Result<UsedBy, Fail
     )
     .await?;
     Ok(UsedBy {
+        no_logins: false,
         exact: usages.iter().all(|used| used.exact),
         sessions: Some(usages.iter().flat_map(|used| &used.sessions).flatten().cloned().collect()),
         by: usages.into_iter().flat_map(|used| used.by).collect(),
@@ -243,7 +244,7 @@ async fn watch(server: &mut impl Server, role: &str, time: Duration) -> Result<U
             last: None,
         });
     }
-    Ok(UsedBy { by, exact: counted.is_some(), unwatched: Vec::new(), sessions })
+    Ok(UsedBy { by, exact: counted.is_some(), sessions, ..UsedBy::default() })
 }
 
 pub(super) async fn end<S: Server>(request: EndRequest) -> Result<EndAnswer, Failure> {

@@ -27,6 +27,8 @@ pub(super) struct LoginProof {
     addresses: BTreeSet<String>,
     /// Whether the source has shown that it can see logins at all.
     pub(super) sees_logins: bool,
+    /// Whether the source has declared that it has no logins.
+    pub(super) is_needless: bool,
 }
 
 impl LoginProof {
@@ -70,6 +72,10 @@ impl LoginProof {
                 let request =
                     UsedRequest { id: id.to_owned(), watch, settings: section.settings.clone() };
                 let used = sources.call(section, &request).await?;
+                if used.no_logins {
+                    self.is_needless = true;
+                    break;
+                }
                 self.sees_logins = used.exact || used.sessions.is_some();
                 let clients = used.by.iter().filter(|user| is_later(user, awaited));
                 self.addresses.extend(clients.filter_map(client_address).map(str::to_owned));

@@ -18,10 +18,14 @@ pub(super) fn prepare(files: &RotatorFiles, config: &RotatorConfig) -> Result<()
     UnitSandbox::prepare("keyhole-rotator", |sandbox| {
         sandbox.check_readable(&files.file)?;
         for (source, settings) in config.sources() {
-            if !SourcePaths::default().is_built_in(source) {
-                return Err(Obstacle::ChosenByRoot(format!(
-                    "{source} is a custom source, which may need root"
-                )));
+            if let Some(program) = SourcePaths::default().custom_program(source) {
+                if settings.get("needs-root") != Some(&false.into()) {
+                    return Err(Obstacle::ChosenByRoot(format!(
+                        "{source} is a custom source, which may need root; if it does not, add \
+                         needs-root = false to its sections"
+                    )));
+                }
+                sandbox.check_readable(&program)?;
             }
             for (key, value) in settings.iter() {
                 // `path` is a local file only for SOPS.

@@ -103,6 +103,9 @@ impl<M: Managers, S: Sources> SecretWorker<M, S> {
             }
             outcome => outcome?,
         };
+        if self.proof.is_needless {
+            return Ok(evidence);
+        }
         if !is_proven {
             self.postpone_if_current_is_read(version, awaited).await?;
             return Ok(evidence);
@@ -237,6 +240,9 @@ impl<M: Managers, S: Sources> SecretWorker<M, S> {
             .await?;
         if let Some(user) = used.by.iter().find(|user| user.logins > 0) {
             return Err(StepError::LoggedIn(user_name(user)));
+        }
+        if used.no_logins && !evidence.is_unused {
+            return Ok(Evidence::new("no program had it"));
         }
         evidence.add_caveats(&used);
         Ok(evidence)
