@@ -64,6 +64,9 @@ pub(crate) enum RotatorCommand {
              {{.Problem}}'", &list::COLUMNS)
     )]
     Ls(RotatorLsArgs),
+    /// Record that a secret is no longer rotated, after you have removed its section
+    #[command(after_help = "Examples:\n  keyhole rotator stop db")]
+    Stop(RotatorStopArgs),
     /// Give the rotator the address of managers that have moved
     #[command(after_help = "Examples:\n  keyhole rotator update --managers 10.0.0.2:7070")]
     Update(RotatorUpdateArgs),
@@ -126,6 +129,15 @@ pub(crate) struct RotatorLsArgs {
     options: ListOptions,
 }
 
+/// Arguments of `keyhole rotator stop`.
+#[derive(Debug, Args)]
+pub(crate) struct RotatorStopArgs {
+    /// Name of the secret, which keeps its current value
+    secret: SecretName,
+    #[command(flatten)]
+    files: RotatorFiles,
+}
+
 /// Arguments of `keyhole rotator update`.
 #[derive(Debug, Args)]
 pub(crate) struct RotatorUpdateArgs {
@@ -155,6 +167,7 @@ impl RotatorCommand {
             Self::Run(run) => run.run(global).await,
             Self::Check(check) => check.run(global, console).await,
             Self::Ls(ls) => list::run(&ls.files, &ls.options, global, console).await,
+            Self::Stop(stop) => stop.run(global, console).await,
             Self::Update(update) => update.run(global, console).await,
             Self::Source(source) => source.run().await,
         }
@@ -327,6 +340,23 @@ fn exec_as_task(global: &GlobalOptions) -> String {
             String::from_utf8_lossy(&tried.stderr).trim().trim_start_matches("keyhole: ").to_owned()
         }
         Err(error) => error.to_string(),
+    }
+}
+
+impl RotatorStopArgs {
+    async fn run(self, global: &GlobalOptions, console: &mut Console) -> Result<(), Failure> {
+        value::protect_process()?;
+        let name = &self.secret;
+        // Its next rotation would resume it. The file of a retired rotator may be gone.
+        if config::read(&self.files.file).is_ok_and(|config| config.secrets.contains_key(name)) {
+            return Err(Failure::new(format!(
+                "the rotator still has a section [{name}]; remove it, and restart keyhole-rotator \
+                 first"
+            )));
+        }
+        let cluster = RotatorClient::new(global, self.files.operator)?;
+        cluster.step(name, Step::SetStopped(true)).await.map_err(Failure::new)?;
+        console.line(&format!("{name}: no longer rotated"))
     }
 }
 

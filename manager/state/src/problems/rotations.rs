@@ -36,11 +36,19 @@ impl Collector<'_> {
         let service = state.find_service(rotator::SERVICE, LookupIntent::Grant).ok();
         let grants = service.into_iter().flat_map(|service| &service.spec.grants);
         let logins = grants.filter_map(|grant| state.secrets().get(&grant.secret));
-        for name in logins.filter_map(|login| login.labels.value(rotator::LABEL)?.parse().ok()) {
+        for login in logins {
+            let label = login.labels.value(rotator::LABEL);
+            let Some(name) = label.and_then(|name| name.parse().ok()) else { continue };
             let has_run = self.facts.rotators.contains_key(&name)
                 || state.secret_id(&name).is_some_and(|id| state.rotations().contains_key(&id));
             if !has_run && self.visible.has_secret_name(&name) {
-                self.add(no_rotator_problem(name.as_str(), "its rotator has never run"));
+                let effect = format!(
+                    "its rotator has never run (if you have removed the secret, run 'keyhole \
+                     service update --secret-rm {} {}')",
+                    login.name,
+                    rotator::SERVICE
+                );
+                self.add(no_rotator_problem(name.as_str(), &effect));
             }
         }
 
@@ -137,8 +145,11 @@ impl Collector<'_> {
             if !is_managed && rotation.asked.is_none() {
                 return None;
             }
-            let problem =
-                no_rotator_problem(name.as_str(), "no running rotator manages this secret");
+            let effect = format!(
+                "no running rotator manages this secret (if that is intended, run 'keyhole rotator \
+                 stop {name}')"
+            );
+            let problem = no_rotator_problem(name.as_str(), &effect);
             return Some(Problem { symptom: Some(Symptom::NoRotator(rotation.secret)), ..problem });
         };
         if rotator.is_paused {
