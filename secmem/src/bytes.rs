@@ -160,11 +160,12 @@ fn read_until_full(file: &mut File, buffer: &mut [u8]) -> io::Result<usize> {
 fn count_rest(file: &mut File, scratch: &mut [u8], mut size: u64) -> io::Result<u64> {
     while size < COUNT_LIMIT {
         match read_until_full(file, scratch)? {
-            0 => break,
+            0 => return Ok(size),
             read => size += read as u64,
         }
     }
-    Ok(size)
+    // Only a regular file has a length.
+    Ok(size.max(file.metadata()?.len()))
 }
 
 impl PartialEq for SecretBytes {
@@ -184,6 +185,8 @@ impl fmt::Debug for SecretBytes {
 #[cfg(test)]
 mod tests {
     use std::os::fd::AsFd;
+
+    use rustix::fs::{MemfdFlags, memfd_create};
 
     use super::*;
     use crate::testing::{in_own_process, pipe_with, smaps_flags, vm_locked_kib};
@@ -260,6 +263,11 @@ mod tests {
         let pipe = pipe_with(vec![7; 3_000_000]);
         let error = SecretBytes::read_from(pipe.as_fd(), 1000).unwrap_err();
         assert!(matches!(error, ReadError::TooLarge { limit: 1000, size: 3_000_000 }), "{error}");
+
+        let sparse = File::from(memfd_create("sparse", MemfdFlags::CLOEXEC).unwrap());
+        sparse.set_len(3 << 30).unwrap();
+        let error = SecretBytes::read_from(sparse.as_fd(), 1 << 20).unwrap_err();
+        assert!(matches!(error, ReadError::TooLarge { size, .. } if size == 3 << 30), "{error}");
 
         let endless = File::open("/dev/zero").unwrap();
         let error = SecretBytes::read_from(endless.as_fd(), 1 << 20).unwrap_err();

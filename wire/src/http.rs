@@ -136,7 +136,13 @@ impl From<SendError> for HttpError {
         let cause = root_cause(&*error);
         let unknown_issuer = rustls::Error::InvalidCertificate(CertificateError::UnknownIssuer);
         let has_unknown_issuer = cause.downcast_ref() == Some(&unknown_issuer);
-        Self { text: cause.to_string(), has_unknown_issuer, is_interrupted }
+        let mut text = cause.to_string();
+        // rustls has no variant for this, and prints only the name of webpki's.
+        if text.contains("CaUsedAsEndEntity") {
+            text = "the server presents a CA's certificate as its own; give it one with CA:FALSE"
+                .to_owned();
+        }
+        Self { text, has_unknown_issuer, is_interrupted }
     }
 }
 

@@ -299,7 +299,10 @@ impl OfflineMachine {
 }
 
 fn ago(at: u64, now: u64) -> String {
-    format!("{} ago", short_duration(now.saturating_sub(at)))
+    match now.saturating_sub(at) {
+        ..60_000_000_000 => "less than a minute ago".to_owned(),
+        nanos => format!("{} ago", short_duration(nanos)),
+    }
 }
 
 /// The first texts, and how many more there are.

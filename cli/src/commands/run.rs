@@ -46,10 +46,10 @@ pub(crate) struct RunArgs {
     #[arg(long, value_name = "SERVICE")]
     service: String,
     /// Run as this numeric user id, with its HOME and without supplementary groups
-    #[arg(long, value_parser = clap::value_parser!(u32).range(..i64::from(u32::MAX)))]
+    #[arg(long, value_parser = numeric_id)]
     uid: Option<u32>,
     /// Run as this numeric group id [default: the same as --uid]
-    #[arg(long, value_parser = clap::value_parser!(u32).range(..i64::from(u32::MAX)))]
+    #[arg(long, value_parser = numeric_id)]
     gid: Option<u32>,
     /// Time to wait for the task's files
     #[arg(long, value_name = "TIME", value_parser = humantime::parse_duration, default_value = DEFAULT_WAIT)]
@@ -66,6 +66,12 @@ pub(crate) struct RunArgs {
     /// Command and its arguments
     #[arg(required = true, trailing_var_arg = true, value_name = "COMMAND")]
     command: Vec<OsString>,
+}
+
+/// The largest number stands for "no change" in system calls.
+fn numeric_id(text: &str) -> Result<u32, &'static str> {
+    let id = text.parse().ok().filter(|id| *id != u32::MAX);
+    id.ok_or("it must be a number from 0 to 4294967294; 'id USER' shows a user's numbers")
 }
 
 impl RunArgs {

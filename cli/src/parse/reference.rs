@@ -34,6 +34,7 @@ fn item(arg: &Arg) -> String {
     let name = match arg.get_long() {
         Some(long) if arg.is_require_equals_set() => format!("{short}--{long}[={value}]"),
         Some(long) => format!("{short}--{long} {value}{many}"),
+        None if !arg.is_positional() => format!("{} {value}", short.trim_end_matches(", ")),
         None if arg.is_required_set() => format!("{value}{many}"),
         None => format!("[{value}{many}]"),
     };
@@ -61,6 +62,7 @@ fn section(path: &str, command: &Command, compared: &mut BTreeSet<String>) -> St
     let mut known = String::new();
     for note in help.lines().skip_while(|line| !line.is_empty()).filter(|line| !line.is_empty()) {
         match note.split_once(": ") {
+            Some(("Filters", "")) => {}
             Some((kind @ ("Fields" | "Filters"), names)) => {
                 known += &format!("- {kind}: `{names}`\n")
             }

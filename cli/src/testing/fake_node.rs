@@ -73,6 +73,7 @@ impl Control for FakeNode {
             trouble: "10.0.0.1:7070: Connection refused".to_owned(),
             version: "1.2.3".to_owned(),
             warning: String::new(),
+            is_removed: false,
         }))
     }
 

@@ -129,6 +129,7 @@ fn literal_keeps_disputed_syntax_as_written() {
         ("=", "=", true),
         ("hun#ter", "hun#ter", false),
         ("`hun`", "`hun`", false),
+        ("`hun #ter`", "`hun", false),
         ("hun\u{a0}", "hun\u{a0}", false),
         (r#""hun\"ter""#, r#"hun\"ter"#, false),
         (r#""hun\\n""#, r"hun\\n", false),

@@ -117,7 +117,8 @@ impl<'a> RawValue<'a> {
             }
             Some(_) => return None,
             None if text.contains(&b'#') => "a # without quotes",
-            None if text.starts_with(b"`") && text.ends_with(b"`") => "backticks around it",
+            // npm's dotenv takes it for a quote, which may end inside what is a comment here.
+            None if text.starts_with(b"`") => "a backtick at its beginning",
             None if str::from_utf8(text).is_ok_and(|text| text != text.trim()) => {
                 "an invisible space at its beginning or end"
             }

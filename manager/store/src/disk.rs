@@ -207,8 +207,7 @@ fn leave_room_after(file: &File, growth: u64) -> io::Result<()> {
     let disk = rustix::fs::fstatvfs(file)?;
     let [free, total] = [disk.f_bavail, disk.f_blocks].map(|n| n.saturating_mul(disk.f_frsize));
     if free.saturating_sub(growth) < COMMIT_RESERVE_BYTES.min(total / 8) {
-        let reason =
-            format!("the last {free} bytes of its disk are reserved for the manager's database");
+        let reason = "the rest of its disk is reserved for the manager's database";
         return Err(io::Error::new(io::ErrorKind::StorageFull, reason));
     }
     Ok(())

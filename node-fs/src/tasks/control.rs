@@ -233,6 +233,7 @@ impl Control for ControlApi {
             mount: mount.display().to_string(),
             tasks: u32::try_from(updater.tasks().len()).unwrap_or(u32::MAX),
             worker_starts: *worker_starts,
+            is_removed: agent.is_removed,
             // The certificate has this time in seconds, but the reply has it in nanoseconds.
             certificate_expires_at: expires.saturating_mul(1_000_000_000),
             trouble: agent.last_error.map(|reason| reason.to_string()).unwrap_or_default(),

@@ -361,6 +361,8 @@ fn a_node_removed_while_partitioned_serves_nothing_after_reconnecting() {
     let trouble = node.keyhole(["node", "status", "--format", "{{.Trouble}}"]).stdout;
     assert!(trouble.contains("was removed from the cluster and serves no secrets"), "{trouble}");
     assert!(trouble.contains("the root CA that signed it was replaced"), "{trouble}");
+    let status = node.keyhole(["node", "status"]).stdout;
+    assert!(status.contains("Manager:        none (this node was removed"), "{status}");
 }
 
 /// G26: an open connection is closed when the CA of its certificate is no longer trusted. A new

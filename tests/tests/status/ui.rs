@@ -271,7 +271,8 @@ fn each_page_fits_a_narrow_screen_empty_and_full() {
     ] {
         check_page(&mut browser, name, path, text);
     }
-    for name in ["db_password", "api_key", "site.crt", "old_token"] {
+    let long_name = "W".repeat(64);
+    for name in ["db_password", "api_key", "site.crt", "old_token", &long_name] {
         cluster.ok_with(
             ["secret", "create", "-l", "env=prod", "-l", "team=shop", name, "-"],
             b"correct horse",

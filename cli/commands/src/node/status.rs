@@ -125,7 +125,7 @@ pub(super) fn datum(status: &v1::NodeStatusReply) -> Datum {
 fn pretty(status: &v1::NodeStatusReply, now: u64) -> String {
     let manager = match (status.manager.as_str(), status.trouble.as_str()) {
         ("", "") => "none yet".to_owned(),
-        ("", trouble) if status.tasks == 0 => format!("none ({trouble})"),
+        ("", trouble) if status.tasks == 0 || status.is_removed => format!("none ({trouble})"),
         ("", trouble) if !has_secrets(status) => {
             format!("none; tasks get their secrets when a manager is reachable ({trouble})")
         }

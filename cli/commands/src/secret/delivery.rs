@@ -94,6 +94,11 @@ impl WaitOptions {
         self.wait_timeout
     }
 
+    /// Takes `=read` out of the help of a command that uses [`Self::reject_read`].
+    pub(crate) fn without_read(wait: clap::Arg) -> clap::Arg {
+        wait.help("Wait until all nodes have the change").value_name("BOOL")
+    }
+
     /// Refuses `--wait=read` for commands that are not about a secret.
     pub(crate) fn reject_read(&self) -> Result<(), Failure> {
         match self.wait {

@@ -21,6 +21,7 @@ const MAX_FILE_BYTES: usize = 1 << 20;
 
 /// Arguments of `keyhole service apply`.
 #[derive(Debug, Args)]
+#[command(mut_arg("wait", WaitOptions::without_read))]
 pub struct ServiceApplyArgs {
     /// File with the services, or - for standard input
     #[arg(short, long, value_name = "FILE")]

@@ -47,7 +47,7 @@ pub struct ServiceCreateArgs {
         mode is octal (default: 0444); version pins the grant to one version;\n\
         reads says how programs use the file: once (the default), ignore-forks or each-use"))]
     secret: Vec<String>,
-    /// Allow only nodes with this node.id, node.hostname or node.labels.KEY (== or !=)
+    /// Allow only nodes with this node.id, node.hostname or node.labels.KEY (==, != or in)
     #[arg(long, value_name = "EXPR")]
     constraint: Vec<String>,
     /// Allow only the pods of this service account; * is a wildcard
@@ -69,6 +69,7 @@ pub struct ServiceCreateArgs {
 
 /// Arguments of `keyhole service update`.
 #[derive(Debug, Args)]
+#[command(mut_arg("wait", WaitOptions::without_read))]
 pub struct ServiceUpdateArgs {
     /// Grant a secret, or change the given options of its file: NAME, or source=,target=,uid=,gid=,mode=[,field=,version=N,reads=,window=]
     #[arg(long, value_name = "SPEC")]
@@ -112,6 +113,7 @@ pub struct ServiceUpdateArgs {
 
 /// Arguments of `keyhole service rollback`.
 #[derive(Debug, Args)]
+#[command(mut_arg("wait", WaitOptions::without_read))]
 pub struct ServiceRollbackArgs {
     /// Go ahead even if running tasks would lose files, or a window would cut them off
     #[arg(long)]

@@ -1,11 +1,15 @@
 //! Reads the options file, and remembers the line of each key for error messages.
 
 use std::collections::BTreeMap;
+use std::fs::File;
+use std::io::Read;
 use std::path::Path;
 
 use keyhole_terminal::failure::Failure;
 use toml::Table;
 use toml::de::{DeTable, DeValue};
+
+const MAX_FILE_BYTES: u64 = 16 << 20;
 
 /// The content of an options file.
 #[derive(Default)]
@@ -20,9 +24,17 @@ pub(crate) struct OptionsFile {
 impl OptionsFile {
     pub(crate) fn read(path: &Path) -> Result<Self, Failure> {
         let name = path.display().to_string();
-        let text = std::fs::read_to_string(path).map_err(|error| {
-            Failure::new(format!("cannot read the options file {name}: {error}"))
-        })?;
+        let unreadable =
+            |reason: String| Failure::new(format!("cannot read the options file {name}: {reason}"));
+        let mut bytes = Vec::new();
+        File::open(path)
+            .and_then(|file| file.take(MAX_FILE_BYTES + 1).read_to_end(&mut bytes))
+            .map_err(|error| unreadable(error.to_string()))?;
+        if bytes.len() as u64 > MAX_FILE_BYTES {
+            return Err(unreadable(format!("it has more than {} MiB", MAX_FILE_BYTES >> 20)));
+        }
+        let text =
+            String::from_utf8(bytes).map_err(|_| unreadable("it is not UTF-8 text".to_owned()))?;
         Self::parse(name, &text)
     }
 

@@ -14,10 +14,12 @@ pub(super) fn find(table: &[Row], path: &str, word: &str) -> Option<String> {
 
 const READ_VALUE: &str = "no command prints a value; applications read secrets as files\n\
     to see the metadata: 'keyhole secret inspect NAME'\n\
-    to read the file: 'keyhole run --service SERVICE -- cat /run/secrets/NAME'";
+    to read the file: 'keyhole run --service SERVICE -- cat /run/secrets/FILE'";
 const WRITE_VALUE: &str = "a value comes from a file, or from standard input if FILE is -\n\
     to create a secret: 'keyhole secret create NAME FILE'\n\
     to change its value: 'keyhole secret rotate NAME FILE'";
+const RENAME: &str =
+    "names cannot change; see 'Rename a secret or a service' in docs/migrate/export.md";
 const JOIN_TOKEN: &str = "the token is not an argument, because other users could see it\n\
     run 'keyhole cluster join HOST:PORT', and paste the token at the prompt or pipe it in";
 
@@ -66,6 +68,14 @@ pub(super) const COMMANDS: &[Row] = &[
     (&["keyhole secret"], &["get", "show", "read", "cat", "view", "print", "export"], READ_VALUE),
     (&["keyhole secret"], &["set", "put", "write", "edit"], WRITE_VALUE),
     (&["keyhole secret"], &["log"], "use 'keyhole secret history NAME'"),
+    (
+        &["keyhole secret"],
+        &["restore", "undelete", "recover"],
+        "to return to an earlier version: 'keyhole secret rollback NAME --to VERSION'\n\
+         a removed secret is only in backups; see 'Recover one secret from a backup' in \
+         docs/migrate/export.md",
+    ),
+    (&["keyhole secret", "keyhole service"], &["rename", "mv"], RENAME),
     (&["keyhole service"], &["status"], "use 'keyhole service ps SERVICE'"),
     (
         &["keyhole service"],
@@ -135,6 +145,7 @@ pub(super) const OPTIONS: &[Row] = &[
         &["--value", "--from-literal", "--from-file", "--file", "--data", "--stdin"],
         WRITE_VALUE,
     ),
+    (&["keyhole secret update", "keyhole service update"], &["--name"], RENAME),
     (&["keyhole cluster join"], &["--token", "--token-file"], JOIN_TOKEN),
     (&["keyhole operator create"], &["-o"], "use '--out FILE'"),
     (

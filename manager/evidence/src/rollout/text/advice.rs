@@ -90,7 +90,7 @@ impl Report<'_> {
         Some(match replica.platform {
             Platform::Job | Platform::Process => return None,
             Platform::Unit if spec.restarts() => {
-                "add a probe to the unit: ExecStartPost=curl -fsS -m 10 --retry 3 --retry-connrefused URL"
+                "add a probe to the unit, such as ExecStartPost=curl -fsS -m 10 --retry 3 --retry-connrefused URL"
             }
             Platform::Unit if spec.on_rotate() == Some(OnRotate::Reload) => {
                 "end the unit's ExecStartPost= and ExecReload= with the same probe: curl -fsS -m 10 --retry 3 --retry-connrefused URL"
