@@ -23,7 +23,8 @@ use crate::parse::{complete, man};
         keyhole service create web --secret source=db_password,uid=33,mode=0400\n  \
         keyhole run --service web -- ./app            # reads /run/secrets/db_password\n\n\
         Options can also be set in the environment (KEYHOLE_MANAGER_RUN_LISTEN) or in --config FILE.\n\
-        Exit codes: 0 success, 1 failure, 2 usage error; 'run' returns its command's code, or 125 to 127."
+        Exit codes: 0 success, 1 failure, 2 usage error; 'run' returns its command's code, or 125 to 127.\n\
+        The packages install the manual, which messages cite as docs/, in /usr/share/doc/keyhole."
 )]
 pub(crate) struct Cli {
     #[command(flatten)]
