@@ -29,20 +29,29 @@ impl Machines {
     /// Runs a command in root's directory. Its standard error is a part of the standard output. If
     /// there is a file `/tmp/typed`, that is what the reader types into this command.
     pub fn run(&mut self, host: &str, command: &str) -> CommandOutput {
+        self.run_after(FUNCTIONS, host, command)
+    }
+
+    /// As [`Self::run`], but without `set -e`, for which older pages were not written.
+    pub fn run_ignoring_failures(&mut self, host: &str, command: &str) -> CommandOutput {
+        self.run_after(&format!("{FUNCTIONS}\nset +e"), host, command)
+    }
+
+    fn run_after(&mut self, prelude: &str, host: &str, command: &str) -> CommandOutput {
         let scp = Regex::new(r"^scp (.*) (\S+):(\S+)$").expect("it is one");
         let command = scp.replace(command, "cat $1 | ssh $2 'umask 077; cat > $3'");
         if let Some((local, remote)) = command.split_once(" | ssh ") {
             let (other, remote) = remote.split_once(' ').expect("a host and a command");
-            let sent = self.run(host, &format!("{local} > /tmp/test/sent"));
+            let sent = self.run_after(prelude, host, &format!("{local} > /tmp/test/sent"));
             if sent.code != 0 {
                 return sent;
             }
             let [from, to] = [host, other].map(|name| self.machine(name).dir().join("sent"));
             fs::rename(from, to).expect("the grounds are ours");
-            return self.run(other, &format!("eval {remote} < /tmp/test/sent"));
+            return self.run_after(prelude, other, &format!("eval {remote} < /tmp/test/sent"));
         }
         let machine = self.machine(host);
-        let script = format!("{FUNCTIONS}\n{command}\n");
+        let script = format!("{prelude}\n{command}\n");
         fs::write(machine.dir().join("command"), script).expect("the ground is ours");
         machine.log_in("timeout 120 bash /tmp/test/command 2>&1")
     }

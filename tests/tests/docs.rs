@@ -6,6 +6,9 @@
 //! What a page takes for granted, such as a running cluster or a lost machine, is in its *scene*,
 //! `tests/fixtures/manual/DIR/PAGE.txt`. So are checks that the reader need not see. There, a line `@ TEXT` says that
 //! the next commands run when the reader comes to this text, and a bare `@` stands for the end.
+//!
+//! `scripts/upgrade` sets `KEYHOLE_PREVIOUS_MANUAL` to a directory with the previous release's `README.md`,
+//! `docs` and `scenes`. Those pages must give the same exit codes and values, but messages may differ.
 
 use std::fs;
 use std::path::{Path, PathBuf};
@@ -32,6 +35,13 @@ const IN_KUBERNETES: &str = "/kubernetes.md";
 /// a while.
 const READ_ONLY_COMMANDS: &str = r"^(\w+=\S+ )?(journalctl|tail|\S+( \w+)? (ls|status|tail))\b";
 
+/// Commands of Keyhole that print a delivered value, or a field for scripts.
+const PRINTS_VALUES: &str = r"keyhole (run|dev|docker .*(run|exec)) |--format|\{\{";
+
+fn previous_manual() -> Option<PathBuf> {
+    std::env::var_os("KEYHOLE_PREVIOUS_MANUAL").map(PathBuf::from)
+}
+
 fn root() -> PathBuf {
     let tests = Path::new(env!("CARGO_MANIFEST_DIR"));
     tests.parent().expect("it is a member of the workspace").to_owned()
@@ -54,7 +64,8 @@ enum Action {
 /// The commands of a scene, each with the line of the page before which it runs.
 fn scene(name: &str, page: &str) -> Vec<(usize, Action)> {
     let name = Path::new(name.trim_start_matches("docs/")).with_extension("txt");
-    let path = root().join("tests/fixtures/manual").join(name);
+    let scenes = previous_manual().map(|dir| dir.join("scenes"));
+    let path = scenes.unwrap_or_else(|| root().join("tests/fixtures/manual")).join(name);
     let scene = format!("\n{}", fs::read_to_string(path).unwrap_or_default());
     let mut actions = Vec::new();
     let mut at = 0;
@@ -76,7 +87,11 @@ fn scene(name: &str, page: &str) -> Vec<(usize, Action)> {
 }
 
 fn check(name: &str) {
-    let page = fs::read_to_string(root().join(name)).unwrap();
+    let path = previous_manual().unwrap_or_else(root).join(name);
+    if previous_manual().is_some() && !path.exists() {
+        return;
+    }
+    let page = fs::read_to_string(path).unwrap();
     let mut actions = scene(name, &page);
     for block in blocks(&page).into_iter().filter(|block| !runs_elsewhere(block)) {
         if let Some((_, file)) = block.language.split_once(' ') {
@@ -96,7 +111,7 @@ fn check(name: &str) {
             Action::Type(ref step) | Action::Prepare(ref step) => {
                 let location = format!("{name}:{line}");
                 let said = type_step(&mut machines, step, &location);
-                if let Action::Type(_) = action {
+                if matches!(action, Action::Type(_)) && previous_manual().is_none() {
                     hidden.extend(
                         step.hidden_warnings(&said)
                             .iter()
@@ -122,14 +137,25 @@ fn type_step(machines: &mut Machines, step: &Step, location: &str) -> String {
     let looks =
         Regex::new(READ_ONLY_COMMANDS).unwrap().is_match(command) && !command.contains("--wait");
     let should_fail = output.iter().any(|line| is_error(line));
+    let is_previous = previous_manual().is_some();
+    let may_be_reworded = is_previous
+        && command.contains("keyhole ")
+        && !Regex::new(PRINTS_VALUES).unwrap().is_match(command);
     let start = Instant::now();
     loop {
-        let finished = machines.run(host, command);
-        if step.matches_output(&finished.stdout) && should_fail == (finished.code != 0) {
+        let finished = if is_previous {
+            machines.run_ignoring_failures(host, command)
+        } else {
+            machines.run(host, command)
+        };
+        let is_last_try = !looks || start.elapsed() > Duration::from_secs(30);
+        if should_fail == (finished.code != 0)
+            && (step.matches_output(&finished.stdout) || (may_be_reworded && is_last_try))
+        {
             println!("{:5.1} s {host}# {command}", start.elapsed().as_secs_f32());
             return finished.stdout;
         }
-        if !looks || start.elapsed() > Duration::from_secs(30) {
+        if is_last_try {
             let expected = output.join("\n");
             panic!(
                 "{location}: {host}# {command}\n{}{}--- exit code {}; expected:\n{expected}",
@@ -212,13 +238,13 @@ pages! {
 }
 
 /// The path and the text of each document.
-fn documents() -> Vec<(PathBuf, String)> {
-    let docs = root().join("docs");
+fn documents(root: &Path) -> Vec<(PathBuf, String)> {
+    let docs = root.join("docs");
     let chapters = fs::read_dir(&docs)
         .unwrap()
         .map(|entry| entry.unwrap().path())
         .filter(|path| path.is_dir());
-    let files = chapters.chain([root(), docs]).flat_map(|dir| fs::read_dir(dir).unwrap());
+    let files = chapters.chain([root.to_owned(), docs]).flat_map(|dir| fs::read_dir(dir).unwrap());
     let pages = files
         .map(|file| file.unwrap().path())
         .filter(|path| path.extension() == Some("md".as_ref()));
@@ -227,8 +253,9 @@ fn documents() -> Vec<(PathBuf, String)> {
 
 #[test]
 fn no_block_is_untested_or_deletes_a_cluster() {
-    for (path, page) in documents() {
-        let name = path.strip_prefix(root()).unwrap().to_str().unwrap();
+    let root = previous_manual().unwrap_or_else(root);
+    for (path, page) in documents(&root) {
+        let name = path.strip_prefix(&root).unwrap().to_str().unwrap();
         let mut prose = page.clone();
         for block in blocks(&page) {
             let is_picture = name == "docs/ARCHITECTURE.md" && block.language.is_empty();
@@ -266,7 +293,7 @@ fn anchors(page: &str) -> Vec<String> {
 fn every_link_resolves() {
     let link = Regex::new(r"\]\(([^):#]*)#?([^):]*)\)").unwrap();
     let mut broken = Vec::new();
-    for (path, page) in documents() {
+    for (path, page) in documents(&root()) {
         for (whole, [file, anchor]) in link.captures_iter(&page).map(|found| found.extract()) {
             let target = if file.is_empty() { path.clone() } else { path.with_file_name(file) };
             let has_anchor =
@@ -282,7 +309,7 @@ fn every_link_resolves() {
 #[test]
 fn every_page_is_in_the_index() {
     let index = fs::read_to_string(root().join("docs/README.md")).unwrap();
-    for (path, _) in documents() {
+    for (path, _) in documents(&root()) {
         let Ok(name) = path.strip_prefix(root().join("docs")) else { continue };
         if !name.starts_with("adr") && name != Path::new("README.md") {
             assert!(index.contains(&format!("]({})", name.display())), "{}", name.display());
