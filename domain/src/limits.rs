@@ -1,4 +1,4 @@
-//! The limits on what operators may store (docs/reference/file-system.md).
+//! The limits on what operators may store (docs/reference/limits.md).
 
 /// Largest value of a secret, in bytes (500 KiB).
 pub const MAX_SECRET_BYTES: usize = 512_000;

@@ -513,7 +513,7 @@ fn the_url_keeps_its_form_for_another_user_and_after_a_rollback() {
 
 #[test]
 #[ignore = "needs root"]
-fn podman_runs_the_recipe_of_the_readme() {
+fn podman_runs_the_recipe_of_the_guide() {
     let block = |page: &'static str, name: &str| {
         page.split_once(&format!(" {name}\n")).unwrap().1.split_once("```").unwrap().0
     };
@@ -527,7 +527,7 @@ fn podman_runs_the_recipe_of_the_readme() {
     machines.append(
         "node-1",
         "compose.yaml",
-        block(include_str!("../../../README.md"), "compose.yaml"),
+        block(include_str!("../../../docs/rotate/compose-database.md"), "compose.yaml"),
     );
     let mut ok = |command: &str| machines.ok("node-1", command);
     ok("echo export DOCKER_HOST=unix:///run/podman/podman.sock > .variables");

@@ -151,7 +151,7 @@ fn edit_template(site: &Site, _: &str, _: &mut Rng) {
     judge_outcome(site, "db_url", true, &output);
 }
 
-/// The README schedules this for every 30 days. The password of `web` rotates by its own schedule.
+/// The guide schedules this for every 30 days. The password of `web` rotates by its own schedule.
 fn rotate_shop_password(site: &Site, _: &str, _: &mut Rng) {
     let _claim = site.claim("shop_db_login");
     let host = site.host("shop");

@@ -169,7 +169,7 @@ fn set_up_proxy(site: &Site) {
     site.clients.poll(&site.laptop, &scope_of(&host), &format!("https://{}/", host.address));
 }
 
-/// The README's project, with Miniflux as its image `shop`.
+/// The Compose guide's project, with Miniflux as its image `shop`.
 fn set_up_shop(site: &Site) {
     let host = join_node(site, "shop");
     create_context(site, &host, "prod", "deploy --role admin");
@@ -177,7 +177,10 @@ fn set_up_shop(site: &Site) {
     host.share("applications", include_bytes!("../../images/applications"));
     host.ok("engine && bash /tmp/test/databases import && bash /tmp/test/applications");
     host.ok("docker tag miniflux shop");
-    host.write("/srv/shop/compose.yaml", &file_from("README.md", "compose.yaml"));
+    host.write(
+        "/srv/shop/compose.yaml",
+        &file_from("docs/rotate/compose-database.md", "compose.yaml"),
+    );
     host.write(
         "/srv/shop/compose.override.yaml",
         include_str!("../../fixtures/year/compose.override.yaml"),
