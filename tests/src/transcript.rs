@@ -151,6 +151,9 @@ const VARIABLE_PATTERNS: &[(&str, &str)] = &[
     // The incarnation after a restore, which is a time in seconds.
     (r"incarnation \d{10}\b", r"incarnation \d{10}"),
     (r"pid \d+", r"pid \d+"),
+    (r"whole: \d+ lines", r"whole: \d+ lines?"),
+    (r"\d+ checkpoint", r"\d+ checkpoint"),
+    (r"latest at line \d+", r"latest at line \d+"),
     (r"exited \d+s after", r"exited \d+s after"),
     (r"revoked after \d+s", r"revoked after \d+s"),
     (r" {2,}\.\.\.", r" {2,}.+"),
