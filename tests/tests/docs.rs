@@ -149,8 +149,10 @@ fn type_step(machines: &mut Machines, step: &Step, location: &str) -> String {
             machines.run(host, command)
         };
         let is_last_try = !looks || start.elapsed() > Duration::from_secs(30);
+        // With a higher exit code, the command fails in another way, such as for an unknown option.
+        let is_reworded = may_be_reworded && is_last_try && matches!(finished.code, 0 | 1);
         if should_fail == (finished.code != 0)
-            && (step.matches_output(&finished.stdout) || (may_be_reworded && is_last_try))
+            && (step.matches_output(&finished.stdout) || is_reworded)
         {
             println!("{:5.1} s {host}# {command}", start.elapsed().as_secs_f32());
             return finished.stdout;
