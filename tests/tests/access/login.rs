@@ -340,3 +340,19 @@ fn an_untrusted_issuer_and_a_retiring_ca_are_reported() {
     cluster.ok(["operator", "update", "deploy"]);
     cluster.ok(["status", "--check"]);
 }
+
+/// `openssl req -x509` makes such a certificate by default.
+#[test]
+#[ignore = "needs root"]
+fn an_issuer_that_presents_a_ca_certificate_is_explained() {
+    let mut team = Team::start(1);
+    let key = rcgen::KeyPair::generate().unwrap();
+    let mut certificate = rcgen::CertificateParams::new(["127.0.0.1".to_owned()]).unwrap();
+    certificate.is_ca = rcgen::IsCa::Ca(rcgen::BasicConstraints::Unconstrained);
+    fs::write(team.dir.join("id.crt"), certificate.self_signed(&key).unwrap().pem()).unwrap();
+    fs::write(team.dir.join("id.key"), key.serialize_pem()).unwrap();
+    (team.provider, team.port) = start_provider(&team.managers[0], "0");
+
+    let warning = team.create(&format!("{DEPLOY} --issuer ISSUER --issuer-ca id.crt"));
+    assert!(warning.contains("CA:FALSE"), "{warning}");
+}
