@@ -258,7 +258,8 @@ impl RotationWatch {
             }
             for user in std::mem::take(&mut self.locked_out) {
                 console.warn(&format!(
-                    "{name}: {user}, and may have lost its login: reload or restart it"
+                    "{name}: {user}, and may have lost its access: reload or restart it, unless \
+                     its service has --on-rotate"
                 ));
             }
         }
