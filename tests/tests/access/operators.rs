@@ -104,7 +104,8 @@ fn roles_are_enforced_through_a_follower() {
     let managers = Cluster::start_many(3);
     let root = &managers[0];
     let at = Some(follower(&managers));
-    root.ok_with(["secret", "create", "db", "-"], b"value");
+    // With the hyphen, the name cannot be the beginning of another secret's random ID.
+    root.ok_with(["secret", "create", "db-1", "-"], b"value");
     let scope = ["--role", "writer", "--secrets", "web-*", "--services", "web-*"];
     let writer = RemoteOperator::new(root, "ci", &scope, at);
     let auditor = RemoteOperator::new(root, "watch", &["--role", "auditor"], at);
@@ -123,9 +124,9 @@ fn roles_are_enforced_through_a_follower() {
         &["secret", "create", "db2", "-"],
         "secret db2 is not in the scope of operator ci",
     );
-    writer.refused(&["secret", "rotate", "db", "-"], "secret db not found");
-    writer.refused(&["secret", "inspect", "db"], "secret db not found");
-    writer.refused(&["service", "create", "web-2", "--secret", "db"], "secret db not found");
+    writer.refused(&["secret", "rotate", "db-1", "-"], "secret db-1 not found");
+    writer.refused(&["secret", "inspect", "db-1"], "secret db-1 not found");
+    writer.refused(&["service", "create", "web-2", "--secret", "db-1"], "secret db-1 not found");
     writer.refused(&["service", "create", "api"], "service api is not in the scope");
     let role = "operator ci is a writer with a scope, which may not do this";
     for words in [
@@ -139,7 +140,7 @@ fn roles_are_enforced_through_a_follower() {
     }
     // An administrator grants the service a secret outside the writer's scope. From then on the
     // writer cannot change the service.
-    admin.ok(&["service", "update", "--secret-add", "db", "web-1"]);
+    admin.ok(&["service", "update", "--secret-add", "db-1", "web-1"]);
     let granted = "a secret that service web-1 grants or granted before is not in the scope";
     writer.refused(
         &["service", "update", "--constraint-add", "node.hostname==mine", "web-1"],
@@ -148,7 +149,7 @@ fn roles_are_enforced_through_a_follower() {
     writer.refused(&["service", "rollback", "web-1"], granted);
     writer.refused(&["service", "rm", "web-1"], granted);
 
-    assert_eq!(auditor.ok(&["secret", "ls", "--format", "{{.Name}}"]), "db\nweb-a\n");
+    assert_eq!(auditor.ok(&["secret", "ls", "--format", "{{.Name}}"]), "db-1\nweb-a\n");
     assert_eq!(auditor.ok(&["cluster", "status", "-f", "{{.Health}}"]), "ok\n");
     auditor.refused(
         &["secret", "create", "x", "-"],
