@@ -478,7 +478,7 @@ fn a_node_reconnecting_with_its_tasks_is_audited_without_a_raft_entry() {
     let count = |text: &str| fs::read_to_string(&file).unwrap().matches(text).count();
     machine.cluster.restart(Signal::TERM);
     machine.wait_until("the node's return", || count(r#"{"returned":"#) == 1);
-    machine.update("web", &["--secret-rm", "pw"]);
+    machine.update("web", &["--secret-rm", "pw", "--wait"]);
     assert!(task.text(machine.secret_path("pw")).is_err());
     assert_eq!(count("task.sync"), 1);
 }
