@@ -334,6 +334,20 @@ async fn a_voter_cannot_renew_a_certificate_of_a_former_root_ca() {
     refused(renew().await, Code::PermissionDenied, "demote it, and promote it again");
 }
 
+/// A new operator trusts only the current root CA. A manager pauses between two renewals of its own
+/// certificate, so after the second change it shows a certificate of the previous CA for a moment.
+#[tokio::test(flavor = "multi_thread")]
+async fn an_operator_created_just_after_a_change_of_the_root_ca_can_connect_at_once() {
+    let manager = TestManager::init().await;
+    let mut root = manager.operator().await;
+    for name in ["first", "second"] {
+        root.rotate_ca(v1::RotateCaRequest::default()).await.unwrap();
+        let created = manager.create_operator(name, v1::OperatorRole::Auditor, &[]).await;
+        let mut auditor = OperatorClient::new(channel(&manager, &created.live).await);
+        auditor.list_secrets(v1::ListRequest {}).await.unwrap();
+    }
+}
+
 /// A manager may forward commands of its own callers. Here manager 2 forwards commands, but says
 /// that manager 1 did. The audit log must still name manager 2.
 #[tokio::test(flavor = "multi_thread")]

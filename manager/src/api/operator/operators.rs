@@ -91,6 +91,9 @@ pub(super) async fn create(
 
     ca::check_lifetime(request.seconds).map_err(invalid)?;
     operator.public_key = public_key_digest(&csr_public_key(&request.csr).map_err(invalid)?);
+    // The new operator trusts only the current root CA, and may call at once. Waiting comes first, so
+    // that a timeout leaves no operator without a certificate.
+    wait_for_current_certificate(manager, by).await?;
     operator.seconds = request.seconds;
     operator.not_after = clock::unix_seconds().saturating_add(request.seconds);
     let id = operator.id;
