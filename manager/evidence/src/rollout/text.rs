@@ -112,10 +112,13 @@ impl<'a> Report<'a> {
     /// reported it earlier could be followed by a fallback that contradicts it.
     pub fn awaits_leader(&self) -> bool {
         let Assessment { progress, fallback, .. } = &self.assessment;
-        let rollout = self.judge.rollout;
+        let Judge { state, rollout, .. } = self.judge;
         let is_new_pause = progress.pause.is_some() && rollout.progress.pause.is_none();
-        !rollout.last_working.is_empty()
-            && (progress.has_succeeded || is_new_pause || fallback.is_some())
+        let is_decisive = progress.has_succeeded || is_new_pause || fallback.is_some();
+        // If an attempt has ended during the poll, the rollout that follows it was not assessed.
+        let has_attempt_ended = rollout.attempt.is_some()
+            && state.rollouts().get(&rollout.service).is_some_and(|now| now.attempt.is_none());
+        has_attempt_ended || (is_decisive && !rollout.last_working.is_empty())
     }
 
     /// Whether the rollout only needs more time.

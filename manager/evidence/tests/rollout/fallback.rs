@@ -275,6 +275,22 @@ fn attempts_become_rare_while_neither_version_works() {
     assert_eq!(world.serving(), [version(1); 3]);
 }
 
+/// Otherwise a rotation right after the wait would fall back to the version that no longer works.
+#[test]
+fn a_poll_that_overlaps_the_end_of_an_attempt_reports_no_success() {
+    let mut world = fallen_back();
+    world.set_value(version(1), BAD);
+    world.set_value(version(2), Value::Good);
+    let polled = (0..600).find_map(|_| {
+        let before = world.rollout().unwrap().clone();
+        world.wait(1);
+        world.state.fallbacks().next().is_none().then_some(before)
+    });
+    assert!(world.report_on(&polled.unwrap(), |report| report.awaits_leader()));
+    world.wait(60);
+    assert_eq!(world.report(|report| report.awaits_leader()), Some(false));
+}
+
 /// When the database begins to accept the new password in place of the old one.
 #[derive(Debug, Clone, Copy)]
 enum Database {

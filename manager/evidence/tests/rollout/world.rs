@@ -300,12 +300,17 @@ impl World {
     pub(crate) fn report<T>(&self, show: impl FnOnce(Report<'_>) -> T) -> Option<T> {
         let mut rollout = self.rollout()?.clone();
         rollout.change.is_urgent |= self.is_urgent();
-        Some(show(Report::new(
+        Some(self.report_on(&rollout, show))
+    }
+
+    /// The report of a poll that began when the state had this `rollout`.
+    pub(crate) fn report_on<T>(&self, rollout: &Rollout, show: impl FnOnce(Report<'_>) -> T) -> T {
+        show(Report::new(
             self.state.scoped_to(&Scope::ALL),
             &self.state.services()[&service()],
-            &rollout,
+            rollout,
             &self.observe(),
-        )))
+        ))
     }
 
     pub(crate) fn is_urgent(&self) -> bool {
