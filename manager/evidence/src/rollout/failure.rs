@@ -22,7 +22,7 @@ impl<'a> Judge<'a> {
             }
         }
         let Some(failure) = &mut progress.failure else { return };
-        if self.is_workload_removed(failure) {
+        if self.is_workload_removed(failure, faults) {
             progress.failure = None;
             progress.judged_until = self.observed.now;
             // A paused batch would wait forever for the successors.
@@ -127,7 +127,7 @@ impl<'a> Judge<'a> {
             return false;
         }
         if slot.has_stable_name() {
-            return !self.is_inside_unit(fault);
+            return self.enclosing_unit(fault).is_none();
         }
         // Each round of a crash loop has a new name, and must not count as another replica. So only a run
         // that was there before the first bad change is lost. A step waits for any successor of its own.
@@ -147,10 +147,12 @@ impl<'a> Judge<'a> {
     }
 
     /// Whether everything that has failed has been removed, and nothing else runs.
-    fn is_workload_removed(self, failure: &ServiceFailure) -> bool {
+    fn is_workload_removed(self, failure: &ServiceFailure, faults: &[Fault<'_>]) -> bool {
         let observed = self.observed;
         let is_nothing_running = observed.replicas.is_empty() && observed.unresponsive.is_empty();
-        let mut failed = failure.lost.iter().chain([&failure.finding.replica]);
+        // A unit may remove its container whenever it stops, also after a crash.
+        let units = faults.iter().filter_map(|fault| self.enclosing_unit(fault));
+        let mut failed = failure.lost.iter().chain([&failure.finding.replica]).chain(units);
         is_nothing_running
             && failed.all(|slot| {
                 observed.has_answered(slot.node) && self.supervisor(slot).is_removed(slot)

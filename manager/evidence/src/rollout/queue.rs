@@ -58,9 +58,8 @@ impl<'a> Judge<'a> {
         }
         let has_on_rotate = self.service.spec.on_rotate().is_some();
         match self.exit_fault(exit) {
-            Some(fault) if fault.change == &self.rollout.change || self.is_inside_unit(&fault) => {
-                false
-            }
+            Some(fault) if fault.change == &self.rollout.change => false,
+            Some(fault) if self.enclosing_unit(&fault).is_some() => false,
             Some(fault) => has_on_rotate || fault.change.is_canary,
             None => {
                 has_on_rotate

@@ -43,6 +43,31 @@ fn a_failure_lists_every_replica_that_is_down_until_the_workload_is_removed() {
     assert_eq!(world.problems(), []);
 }
 
+/// As with `ExecStart=docker compose up` and `ExecStop=docker compose down`.
+#[test]
+fn a_unit_that_removes_its_crashed_container_has_still_failed() {
+    let mut world = World::new(Platform::Unit, "restart");
+    (1..3).for_each(|number| world.stop(number, ExitStatus::Stopped));
+    world.rotate(Value::Good);
+    world.wait(2);
+    // After a quick crash, the node has had no time to find the container's unit.
+    world.stop(0, ExitStatus::Code(3));
+    let crash = world.exits.last_mut().unwrap();
+    crash.id.name = "shop-web-1".to_owned();
+    crash.id.platform = Platform::Container;
+    world.wait(1);
+    let crash = world.exits.last_mut().unwrap();
+    crash.can_start = false;
+    crash.is_removed = true;
+    world.wait(20);
+    assert!(matches!(world.phase(), Some(Phase::Failed(_))), "{:?}", world.phase());
+    assert_ne!(world.problems(), []);
+
+    world.exits.iter_mut().for_each(|exit| exit.is_removed = true);
+    world.wait(2);
+    assert_eq!(world.problems(), []);
+}
+
 #[test]
 fn no_rollback_is_advised_while_other_replicas_run_with_the_value() {
     let mut world = World::new(Platform::Unit, "restart");

@@ -58,24 +58,27 @@ impl Named<'_> {
     }
 }
 
-impl Judge<'_> {
-    /// Whether a crashed container belongs to a unit, as with `ExecStart=docker run`. Only that unit has
+impl<'a> Judge<'a> {
+    /// The unit to which a crashed container belongs, as with `ExecStart=docker run`. Only that unit has
     /// to come back.
     ///
     /// A node reports a running container as its unit, but a quick crash leaves no time to find the unit.
     /// The sign is then that a unit was stopped before the container started, and the container never was.
-    pub(in crate::rollout) fn is_inside_unit(self, fault: &Fault<'_>) -> bool {
+    pub(in crate::rollout) fn enclosing_unit(self, fault: &Fault<'_>) -> Option<&'a ReplicaRef> {
         let container = &fault.finding.replica;
         if container.platform != Platform::Container || fault.is_in_place {
-            return false;
+            return None;
         }
-        let mut earlier_stops = self
+        let earlier_stops = self
             .observed
             .exits
             .iter()
             .filter(|exit| exit.status == ExitStatus::Stopped)
             .filter(|exit| exit.id.node == container.node && exit.at <= fault.started_at);
-        earlier_stops.clone().any(|stop| stop.id.platform == Platform::Unit)
-            && earlier_stops.all(|stop| !stop.id.is_same_slot(container))
+        if earlier_stops.clone().any(|stop| stop.id.is_same_slot(container)) {
+            return None;
+        }
+        let unit_stops = earlier_stops.filter(|stop| stop.id.platform == Platform::Unit);
+        unit_stops.max_by_key(|stop| stop.at).map(|stop| &stop.id)
     }
 }
