@@ -23,8 +23,12 @@ impl ForegroundRecords {
     }
 }
 
-/// Whether systemd has started this very process. The unit may be restarting for a rotation, and its
-/// rollout would go unjudged if the service were removed in between.
+/// Whether systemd has started this very process, or a script that stops a unit. The unit may be restarting
+/// for a rotation, and its rollout would go unjudged if the service were removed in between.
 pub(crate) fn is_unit_command() -> bool {
-    std::env::var("SYSTEMD_EXEC_PID").is_ok_and(|pid| pid == std::process::id().to_string())
+    // Other descendants of a unit do not count, because they include terminals and CI jobs.
+    // Only `ExecStop=` and `ExecStopPost=` get this variable.
+    let stops_unit = std::env::var_os("SERVICE_RESULT").is_some();
+    stops_unit
+        || std::env::var("SYSTEMD_EXEC_PID").is_ok_and(|pid| pid == std::process::id().to_string())
 }

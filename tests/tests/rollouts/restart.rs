@@ -287,6 +287,15 @@ fn an_attached_project_restarts_through_its_unit() {
 
 #[test]
 #[ignore = "needs root"]
+fn a_script_that_stops_a_project_does_not_end_its_rollout() {
+    check_foreground_unit(
+        "ExecStart=keyhole docker compose up\n\
+         ExecStop=sh -c 'keyhole docker compose stop; keyhole docker compose down; echo stopped'",
+    );
+}
+
+#[test]
+#[ignore = "needs root"]
 fn keyhole_docker_run_restarts_through_its_unit() {
     check_foreground_unit(
         "ExecStart=keyhole docker run --rm --network none -l keyhole.on-rotate=restart --secret pw \
