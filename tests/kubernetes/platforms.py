@@ -99,12 +99,12 @@ def check_rotation(cluster: Cluster, keyhole: str) -> None:
 
 
 def previous_chart(cluster: Cluster) -> None:
-    """Upgrades from the chart of 0.5.0, back, and up again, while its managers run."""
+    """Upgrades from the chart of 0.6.0, back, and up again, while its managers run."""
     if (cluster.shared / "old.tar").exists():
         cluster.worker.run("ctr -n k8s.io images import ../old.tar")
     else:
-        tag_image(cluster, "0.5.0")
-    keyhole = start_anew(cluster, "helm install keyhole tests/kubernetes/chart-0.5.0.tgz -n keyhole --wait")
+        tag_image(cluster, "0.6.0")
+    keyhole = start_anew(cluster, "helm install keyhole tests/kubernetes/chart-0.6.0.tgz -n keyhole --wait")
     with no_read_fails(cluster):
         for command in [UPGRADE, ROLLBACK, UPGRADE]:
             cluster.run(command)

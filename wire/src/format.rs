@@ -15,7 +15,7 @@ use tonic::{Request, Status};
 pub const FORMAT: u32 = 1;
 
 /// The `user-agent` header of each request.
-pub const USER_AGENT: &str = concat!("keyhole/", env!("CARGO_PKG_VERSION"), " format/1 level/5");
+pub const USER_AGENT: &str = concat!("keyhole/", env!("CARGO_PKG_VERSION"), " format/1 level/6");
 
 /// The longest accepted version string, in bytes. It may come from an unauthenticated caller.
 const VERSION_LIMIT: usize = 32;

@@ -88,7 +88,7 @@ pub enum ClusterAdminCommand {
         keyhole cluster update --unconstrained deny\n  \
         keyhole cluster update --quota 2GiB --cert-expiry 12h\n  \
         keyhole cluster update --autolock=true      # managers start locked\n  \
-        keyhole cluster update --level 5            # after an upgrade of all managers")]
+        keyhole cluster update --level 6            # after an upgrade of all managers")]
     Update(ClusterUpdateArgs),
     /// Back up the running cluster to one encrypted file
     #[command(after_help = "Examples:\n  \

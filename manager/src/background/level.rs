@@ -1,4 +1,4 @@
-//! Raises an old cluster to the level of the previous release, once all managers run this release.
+//! Raises an old cluster to [`AUTOMATIC_LEVEL`], once all managers run this release.
 //!
 //! Invariant: the raise never changes which nodes get a service.
 
@@ -6,7 +6,7 @@ use std::collections::BTreeSet;
 use std::sync::Arc;
 use std::time::Duration;
 
-use keyhole_domain::{NEWEST_LEVEL, PREVIOUS_LEVEL};
+use keyhole_domain::{AUTOMATIC_LEVEL, NEWEST_LEVEL};
 use keyhole_state::{Command, State};
 
 use crate::authz::{Authorized, OwnWork};
@@ -18,11 +18,11 @@ const CHECK_INTERVAL: Duration = Duration::from_millis(250);
 
 pub(crate) async fn raise_old_level(manager: Arc<Manager>, by: Authorized<OwnWork>) {
     let were_rollouts_suspended = !manager.view(&by, State::runs_rollouts);
-    while manager.view(&by, State::level) < PREVIOUS_LEVEL {
+    while manager.view(&by, State::level) < AUTOMATIC_LEVEL {
         if let Some(members) = upgraded_members(&manager, &by).await {
-            let command = Command::RaiseLevel { level: PREVIOUS_LEVEL, members };
+            let command = Command::RaiseLevel { level: AUTOMATIC_LEVEL, members };
             match manager.propose(&by, command).await {
-                Ok(_) => tracing::info!(level = PREVIOUS_LEVEL, "raised the cluster level"),
+                Ok(_) => tracing::info!(level = AUTOMATIC_LEVEL, "raised the cluster level"),
                 Err(error) => tracing::debug!(?error, "cannot raise the cluster level yet"),
             }
         }
@@ -48,7 +48,7 @@ async fn upgraded_members(manager: &Manager, by: &Authorized<OwnWork>) -> Option
     manager.view(by, |state| {
         let members: BTreeSet<u64> = state.members().keys().copied().collect();
         let is_due = state.cluster().is_some()
-            && state.level() < PREVIOUS_LEVEL
+            && state.level() < AUTOMATIC_LEVEL
             && members.iter().all(|member| sessions.level(*member) >= Some(NEWEST_LEVEL))
             && state.case_sensitive_placement().is_none();
         is_due.then_some(members)

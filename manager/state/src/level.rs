@@ -2,8 +2,8 @@
 //!
 //! Managers are upgraded one at a time, and each applies every command. An older manager would drop
 //! unknown fields and apply its own rules to known commands, so every new field, command and rule
-//! belongs to a level and is used only from that level on. The leader raises the level to that of
-//! the previous release, and an operator raises it further.
+//! belongs to a level and is used only from that level on. The leader raises an old cluster to
+//! [`keyhole_domain::AUTOMATIC_LEVEL`], and an operator raises it further.
 //!
 //! Invariant: the level never decreases. It comes from the state, never from the binary, because a
 //! manager replays old entries after a restart.

@@ -161,7 +161,7 @@ fn a_normal_month_is_quiet() {
     let mut servers = vec![month.start_server(), month.start_server()];
     let rotator = month.start_rotator();
     let clients = month.shop.clients(4);
-    month.keyhole("cluster update --level 5");
+    month.keyhole("cluster update --level 6");
     month.finish("the upgrade");
 
     month.keyhole("secret rotate --generate --wait=read pw");

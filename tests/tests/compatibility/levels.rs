@@ -71,11 +71,11 @@ fn a_cluster_waits_if_the_case_of_a_host_name_matters() {
     let read = || task.text(node.path("conf/.env")).map_err(|error| format!("{error:?}"));
     assert_eq!(wait::until("the new file", read), "first");
 
-    let refused = cluster.refused(["cluster", "update", "--level", "6"]);
-    assert!(refused.contains("which supports levels up to 5"), "{refused}");
-    assert_eq!(level(&cluster), "4\n", "an operator can still go back to 0.5");
-    cluster.ok(["cluster", "update", "--level", "5"]);
-    assert_eq!(level(&cluster), "5\n");
+    let refused = cluster.refused(["cluster", "update", "--level", "7"]);
+    assert!(refused.contains("which supports levels up to 6"), "{refused}");
+    assert_eq!(level(&cluster), "4\n", "only an operator turns fallbacks on");
+    cluster.ok(["cluster", "update", "--level", "6"]);
+    assert_eq!(level(&cluster), "6\n");
 }
 
 #[test]

@@ -20,12 +20,21 @@ use prost::Message;
 use tempfile::TempDir;
 
 /// The releases with a set.
-const RELEASES: [&str; 6] = ["3df7d90", "aeb4bae", "1c621bf", "2a1432cf", "90f188b7", "4d69377e"];
+#[rustfmt::skip] // Scripts read this line.
+const RELEASES: [&str; 7] = ["3df7d90", "aeb4bae", "1c621bf", "2a1432cf", "90f188b7", "4d69377e", "af55262e"];
 /// The index of the first release in [`RELEASES`] whose stores have format 2.
 const FIRST_OF_FORMAT_2: usize = 2;
 /// The sets of the releases, and of the last commit whose stores had format 1.
-const SETS: [&str; 7] =
-    [RELEASES[0], "4f0666a", RELEASES[1], RELEASES[2], RELEASES[3], RELEASES[4], RELEASES[5]];
+const SETS: [&str; 8] = [
+    RELEASES[0],
+    "4f0666a",
+    RELEASES[1],
+    RELEASES[2],
+    RELEASES[3],
+    RELEASES[4],
+    RELEASES[5],
+    RELEASES[6],
+];
 
 fn golden() -> PathBuf {
     Path::new(env!("CARGO_MANIFEST_DIR")).join("fixtures/golden")
@@ -96,6 +105,12 @@ fn all_data_of_90f188b7_opens() {
 #[ignore = "needs root"]
 fn all_data_of_4d69377e_opens() {
     assert_opens("4d69377e");
+}
+
+#[test]
+#[ignore = "needs root"]
+fn all_data_of_af55262e_opens() {
+    assert_opens("af55262e");
 }
 
 /// Only the rotator asks for this file, and only about a credential that it wants to revoke.
@@ -180,6 +195,11 @@ fn at_level_3_each_command_has_the_audit_line_of_90f188b7() {
 #[test]
 fn at_level_4_each_command_has_the_audit_line_of_4d69377e() {
     assert_same_audit_lines("4d69377e");
+}
+
+#[test]
+fn at_level_5_each_command_has_the_audit_line_of_af55262e() {
+    assert_same_audit_lines("af55262e");
 }
 
 fn assert_same_audit_lines(release: &str) {

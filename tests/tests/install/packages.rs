@@ -262,11 +262,10 @@ fn no_read_fails_in_an_upgrade_from_the_previous_release_or_on_the_way_back() {
     let test_env = TestEnv::new();
     let disk = test_env.small_disk("disk", 2048);
     let machine = boot(&test_env, &disk, "trixie");
-    allow_old_node(&machine);
     prepare_docker(&machine);
-    let previous = "0.5.0";
+    let previous = "0.6.0";
     let current = env!("CARGO_PKG_VERSION");
-    released_package("4d69377e", previous, machine.dir());
+    released_package("af55262e", previous, machine.dir());
     std::fs::copy(package(), machine.dir().join(format!("{current}.deb"))).unwrap();
     machine.ok(&format!("apt install -y docker.io /tmp/test/{previous}.deb"));
     provide_image(&machine);
@@ -286,6 +285,6 @@ fn no_read_fails_in_an_upgrade_from_the_previous_release_or_on_the_way_back() {
         }
         machine.ok("keyhole node status --wait");
     }
-    machine.ok("keyhole cluster update --level 5");
+    machine.ok("keyhole cluster update --level 6");
     stop_reader(&machine);
 }

@@ -211,7 +211,7 @@ pub(super) fn upgrade(site: &Site) {
         site.install(host, Release::Current);
     }
     site.install(laptop, Release::Current);
-    laptop.ok("keyhole cluster update --level 5");
+    laptop.ok("keyhole cluster update --level 6");
     site.log("the site runs the current release");
 
     laptop.ok("keyhole service update --update-failure-action rollback web");

@@ -1,6 +1,6 @@
 //! Cluster-wide problems: quorum, managers, certificates, backups and the quota.
 
-use keyhole_domain::{NEWEST_LEVEL, PREVIOUS_LEVEL, first_release};
+use keyhole_domain::{AUTOMATIC_LEVEL, NEWEST_LEVEL, first_release};
 
 use super::{
     ClusterFacts, Collector, DAY_NANOS, HOUR_NANOS, ManagerFacts, Outage, Problem, ProblemKind,
@@ -61,11 +61,11 @@ impl Collector<'_> {
                      gets service {}; correct that service's constraints, or accept the change",
                     node.hostname, service.name
                 ),
-                format!("keyhole cluster update --level {PREVIOUS_LEVEL}"),
+                format!("keyhole cluster update --level {AUTOMATIC_LEVEL}"),
             ),
             None => (
                 format!(
-                    "it moves to level {PREVIOUS_LEVEL} once all managers are reachable and run {}",
+                    "it moves to level {AUTOMATIC_LEVEL} once all managers are reachable and run {}",
                     first_release(NEWEST_LEVEL)
                 ),
                 "keyhole manager ls".to_owned(),

@@ -14,12 +14,13 @@ use prost_reflect::{
 use super::encoded_records;
 
 /// The messages of each released cluster level, beginning with level 0.
-const RELEASED: [&str; 5] = [
+const RELEASED: [&str; 6] = [
     "../../tests/fixtures/golden/store-0.proto",
     "../../tests/fixtures/golden/store-1.proto",
     "../../tests/fixtures/golden/store-2.proto",
     "../../tests/fixtures/golden/store-3.proto",
     "../../tests/fixtures/golden/store-4.proto",
+    "../../tests/fixtures/golden/store-5.proto",
 ];
 
 fn pool(file: &str) -> DescriptorPool {
