@@ -9,6 +9,7 @@ pub mod canary;
 pub mod file_loss;
 pub mod key_pairs;
 pub mod labels;
+pub mod level;
 pub mod new_windows;
 pub mod pinned_pairs;
 pub mod results;

@@ -161,7 +161,8 @@ fn a_normal_month_is_quiet() {
     let mut servers = vec![month.start_server(), month.start_server()];
     let rotator = month.start_rotator();
     let clients = month.shop.clients(4);
-    month.keyhole("cluster update --level 6");
+    // The raise from level 4 warns of fallbacks.
+    assert_eq!(month.attempt("cluster update --level 6").code, 0);
     month.finish("the upgrade");
 
     month.keyhole("secret rotate --generate --wait=read pw");

@@ -11,7 +11,7 @@ use std::collections::BTreeSet;
 use std::process::Command;
 use std::sync::Arc;
 
-use keyhole_tests::{Cluster, Machine, TestEnv, wait};
+use keyhole_tests::{Cluster, Machine, TestEnv, keyhole_binary, wait};
 
 pub(crate) fn old_cluster(name: &str) -> Cluster {
     Cluster::start_on(old_data(name))
@@ -76,6 +76,54 @@ fn a_cluster_waits_if_the_case_of_a_host_name_matters() {
     assert_eq!(level(&cluster), "4\n", "only an operator turns fallbacks on");
     cluster.ok(["cluster", "update", "--level", "6"]);
     assert_eq!(level(&cluster), "6\n");
+}
+
+#[test]
+#[ignore = "needs root"]
+fn only_an_operator_turns_fallbacks_on_and_learns_how_to_prevent_them() {
+    let cluster = old_cluster("absent-manager");
+    remove_absent_manager(&cluster);
+    cluster.ok(["service", "create", "jobs", "--secret", "pw", "--on-rotate", "signal:HUP"]);
+    cluster.ok(["service", "create", "api", "--secret", "pw", "--on-rotate", "restart"]);
+    cluster.ok(["service", "create", "cron", "--secret", "pw"]);
+    let machine = Machine { node: cluster.node(), cluster };
+    let cluster = &machine.cluster;
+    let script = "trap 'grep -q bad pw && exit 3' HUP; read x <pw; echo ready
+        while :; do sleep 0.05; done";
+    let _replicas = [(); 3].map(|()| crate::status::old_versions::job(&machine, script));
+    cluster.refused_with(["secret", "rotate", "--wait=read", "pw", "-"], b"bad");
+    wait::until("the pause", || match problems(cluster) {
+        problems if problems.contains("is paused") => Ok(()),
+        problems => Err(problems),
+    });
+    assert_eq!(machine.node.task("jobs").text(machine.node.path("pw")).as_deref(), Ok("bad"));
+    assert_eq!(level(cluster), "4\n");
+
+    let raised = cluster.keyhole(["cluster", "update", "--level", "6"]);
+    assert!(raised.code == 0 && raised.stderr.contains("fall back: api, jobs\n"), "{raised:?}");
+    let (_, advice) = raised.stderr.split_once("run: ").unwrap();
+    let function = r#"keyhole() { "$0" --host "unix://$SOCKET" "$@"; }"#;
+    let mut shell = Command::new("sh");
+    shell.args(["-ec", &format!("{function}; {advice}")]).arg(keyhole_binary());
+    assert!(shell.env("SOCKET", cluster.socket()).status().unwrap().success());
+    for service in ["api", "jobs"] {
+        let settings = cluster.ok(["service", "export", service]);
+        assert!(settings.contains(r#"update-failure-action = "pause""#), "{settings}");
+    }
+}
+
+#[test]
+#[ignore = "needs root"]
+fn a_request_for_a_lower_level_only_warns() {
+    let mut managers = Cluster::start_many(3);
+    managers[2].stop(rustix::process::Signal::KILL);
+    let cluster = &managers[0];
+    let before = level(cluster);
+    let output = cluster.keyhole(["cluster", "update", "--level", "4", "--quota", "2GiB"]);
+    let warning = format!("warning: the cluster stays at level {}", before.trim());
+    assert!(output.code == 0 && output.stderr.contains(&warning), "{output:?}");
+    assert_eq!(level(cluster), before);
+    assert_eq!(cluster.ok(["cluster", "status", "-f", "{{.QuotaBytes}}"]), "2147483648\n");
 }
 
 #[test]

@@ -5,6 +5,7 @@ use std::collections::BTreeSet;
 
 use keyhole_domain::{JoinTerms, min_level};
 use keyhole_proto::v1;
+use keyhole_state::plan::level::{LevelPlan, plan_level};
 use keyhole_state::{
     ClusterChange, Command, Member, Rejection, State, TokenRole, UnconstrainedPolicy,
 };
@@ -52,9 +53,9 @@ pub(super) async fn update(
         address: None,
     };
     let command = (change != ClusterChange::default()).then_some(Command::ChangeCluster(change));
-    let warnings = super::preview::file_loss(manager, by, &command, request.ask)?;
+    let mut warnings = super::preview::file_loss(manager, by, &command, request.ask)?;
     if request.level > 0 {
-        raise_level(manager, by, request.level).await?;
+        warnings.extend(raise_level(manager, by, request.level).await?);
     }
     if let Some(command) = command {
         manager.propose(by, command).await?;
@@ -68,13 +69,16 @@ pub(super) async fn update(
     Ok(v1::ClusterInfo { warnings, ..describe(manager, by).await? })
 }
 
-/// Raises the cluster level if every manager supports it, including learners.
+/// Raises the cluster level if every manager supports it, including learners. Returns the warnings.
 async fn raise_level(
     manager: &Manager,
     by: &Authorized<act::UpdateCluster>,
     level: u32,
-) -> Reply<()> {
-    manager.catch_up(by).await.map_err(Status::unavailable)?;
+) -> Reply<Vec<String>> {
+    let warnings = match manager.view_latest(by, |state| plan_level(state, level)).await? {
+        LevelPlan::Raise { warnings } => warnings,
+        LevelPlan::Keep { warning } => return Ok(vec![warning]),
+    };
     let sessions = ClusterSessions::gather(manager, BTreeSet::new()).await;
     let (members, blockers) = manager.view(by, |state| {
         let blockers: Vec<String> = state
@@ -92,7 +96,7 @@ async fn raise_level(
         )));
     }
     manager.propose(by, Command::RaiseLevel { level, members }).await?;
-    Ok(())
+    Ok(warnings)
 }
 
 /// Why `member` keeps the cluster from reaching `level`.
