@@ -12,5 +12,6 @@ mod search_path;
 mod secret_apply;
 mod service_file;
 mod side_effects;
+mod simultaneous_updates;
 pub(crate) mod terminal;
 mod waits;

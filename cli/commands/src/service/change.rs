@@ -12,12 +12,16 @@ use keyhole_proto::v1;
 use keyhole_terminal::console::Console;
 use keyhole_terminal::failure::Failure;
 use keyhole_terminal::prompt::send_confirmed;
+use tonic::Code;
 
 use super::{grant_edits, parse_constraints, parse_grants};
 use crate::secret::{WaitOptions, remedy};
 
 const SPEC_HELP: &str =
     "NAME, or source=,target=,uid=,gid=,mode=[,field=,version=N,reads=,window=]";
+
+/// An attempt fails only because another update has succeeded, so this many can run at once.
+const MAX_UPDATE_ATTEMPTS: usize = 500;
 
 /// Options that scripts for Docker have. They are about starting containers, so they change nothing
 /// here.
@@ -240,10 +244,10 @@ impl ServiceUpdateArgs {
         })
     }
 
-    /// Completes the request with the service's current settings, sends it, and handles `--wait`.
+    /// Sends the request until no other update comes in between, and handles `--wait`.
     async fn send(
         &self,
-        mut request: v1::UpdateServiceRequest,
+        request: v1::UpdateServiceRequest,
         global: &GlobalOptions,
         console: &mut Console,
     ) -> Result<(), Failure> {
@@ -252,13 +256,41 @@ impl ServiceUpdateArgs {
         require_level(&mut manager, has_pods, &request.secret_add).await?;
         if let Some((level, options)) = request.update.map(update::required_level) {
             manager.require_level(level, options).await?;
-            let found = fetch_service(&mut manager, &request.service).await?;
-            request.update = self.update.applied_to(found.spec.and_then(|spec| spec.update));
         }
+
+        let mut attempt = 1;
+        let changed = loop {
+            match self.merge_and_send(request.clone(), &mut manager, console).await {
+                Err(failure)
+                    if failure.grpc_code() == Some(Code::Aborted)
+                        && attempt < MAX_UPDATE_ATTEMPTS =>
+                {
+                    attempt += 1;
+                }
+                result => break result?,
+            }
+        };
+        print_warnings(console, &changed);
+        console.line(&changed.name)?;
+        self.wait
+            .run_for_services(&mut manager, console, changed.revision, vec![changed.name])
+            .await
+    }
+
+    /// Completes the request with the service's current settings. The manager refuses it if those
+    /// have changed since.
+    async fn merge_and_send(
+        &self,
+        mut request: v1::UpdateServiceRequest,
+        manager: &mut ManagerClient,
+        console: &mut Console,
+    ) -> Result<v1::ServiceChanged, Failure> {
         let mut warnings = Vec::new();
-        if !self.secret_add.is_empty() {
-            let found = fetch_service(&mut manager, &request.service).await?;
+        if request.update.is_some() || !self.secret_add.is_empty() {
+            let found = fetch_service(manager, &request.service).await?;
             warnings = grant_edits::merge(&found, &self.secret_add, &mut request)?;
+            request.expected = found.index;
+            request.update = self.update.applied_to(found.spec.and_then(|spec| spec.update));
         }
 
         // Nothing may hold up a revocation.
@@ -269,11 +301,7 @@ impl ServiceUpdateArgs {
         };
         let changed = send_confirmed(console, asks_nothing, send).await?.into_inner();
         warnings.iter().for_each(|warning| console.warn(warning));
-        print_warnings(console, &changed);
-        console.line(&changed.name)?;
-        self.wait
-            .run_for_services(&mut manager, console, changed.revision, vec![changed.name])
-            .await
+        Ok(changed)
     }
 }
 

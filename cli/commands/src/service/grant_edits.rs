@@ -25,7 +25,6 @@ pub(super) fn merge(
         let mut same_secret = kept.iter().filter(|grant| has_source(grant, &edit));
         if let Some(grant) = same_secret.clone().find(is_at_target) {
             keep_other_options(added, &edit, grant);
-            request.expected = service.index;
             continue;
         }
 
