@@ -192,7 +192,8 @@ async fn run_compose(args: DockerArgs, global: &GlobalOptions) -> Result<(), Fai
     let outcome =
         run_compose_proxied(&proxy, &args, |command| project.add_arguments(command)).await;
     proxy.session.warn_if_failed(project.restore_all(&proxy.session).await);
-    outcome
+    outcome?;
+    project.check_kept_containers().await
 }
 
 /// Runs Docker Compose with the proxy as its engine.

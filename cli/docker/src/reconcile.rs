@@ -110,6 +110,23 @@ impl<'a> Reconciler<'a> {
         }
     }
 
+    /// The manager's refusal, if this request has a window that would cut a running program off. Changes
+    /// nothing.
+    pub(crate) async fn window_refusal(
+        &mut self,
+        request: &DockerRequest,
+    ) -> Result<Option<Failure>, Failure> {
+        let facts = self.facts_for(request).await?;
+        let steps = plan::plan(request, &facts).map_err(|refusal| refused(&refusal.0))?;
+        let present = facts.services.values();
+        let services =
+            present.filter_map(|found| plan::with_planned_windows(found, &steps)).collect();
+        let dry_run = v1::ApplyServicesRequest { services, dry_run: true, ..Default::default() };
+        // The update itself reports any other error.
+        let error = self.manager.api.apply_services(dry_run).await.err();
+        Ok(error.filter(|status| status.code() == Code::FailedPrecondition).map(Failure::from))
+    }
+
     /// Warns if a rotated secret has a loopback address, which a new container cannot use.
     pub(crate) async fn warn_of_loopback(
         &mut self,

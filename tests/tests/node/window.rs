@@ -50,6 +50,12 @@ fn a_program_that_rereads_gets_a_window_only_by_force() {
 
 #[test]
 #[ignore = "needs root"]
+fn a_deployment_can_replace_a_program_that_rereads_and_add_a_window() {
+    run_script(include_str!("../../fixtures/window/rules.sh"), "deploys", true);
+}
+
+#[test]
+#[ignore = "needs root"]
 fn faults_of_the_node_neither_open_nor_shorten_a_window() {
     run_script(include_str!("../../fixtures/window/rules.sh"), "faults", true);
 }

@@ -112,6 +112,11 @@ impl ComposeArgs {
         self.has_flag(&["--help", "-h"])
     }
 
+    /// Whether this is an `up` that exits while its containers keep running.
+    pub(super) fn is_detached_up(&self) -> bool {
+        self.verb == "up" && self.has_flag(&["-d", "--detach", "--wait", "--no-start"])
+    }
+
     pub(crate) fn creates_containers(&self) -> bool {
         ["up", "create", "run", "scale", "watch"].contains(&self.verb.as_str())
     }

@@ -12,9 +12,7 @@ pub(super) fn fragile_services(
     config: &Value,
     model: &ProjectModel,
 ) -> Vec<String> {
-    if command_line.verb != "up"
-        || command_line.has_flag(&["-d", "--detach", "--wait", "--no-start"])
-    {
+    if command_line.verb != "up" || command_line.is_detached_up() {
         return Vec::new();
     }
     let is_partial =

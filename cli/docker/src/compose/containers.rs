@@ -83,7 +83,8 @@ async fn create_for_service(
     let _guard = session.change_lock.lock().await;
     let mut reconciler = Reconciler::for_project(session).await?;
     reconciler.warn_of_loopback(&container, &service.record.files).await;
-    let before = project.before_create(&mut reconciler, session, &name).await?;
+    let before =
+        project.before_create(&mut reconciler, session, &name, &container["Labels"]).await?;
     let response = session.forward(request).await;
     let is_created = response.as_ref().is_ok_and(|response| response.status().is_success());
     match before {

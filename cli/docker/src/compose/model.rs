@@ -41,6 +41,11 @@ pub(super) fn is_one_off(labels: &Value) -> bool {
     labels[ONE_OFF_LABEL] == "True"
 }
 
+/// Whether Docker Compose creates the container with these labels in place of another one.
+pub(super) fn is_replacement(labels: &Value) -> bool {
+    labels["com.docker.compose.replace"].is_string()
+}
+
 /// A service whose containers read secrets.
 #[derive(Debug, Clone, PartialEq)]
 pub(super) struct ComposeService {

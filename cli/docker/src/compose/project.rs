@@ -12,7 +12,8 @@ use super::args::{FILE, PROJECT};
 use super::attached::fragile_services;
 use super::databases::awaits_database;
 use super::model::{
-    ComposeService, FILES_LABEL, ProjectModel, SERVICE_LABEL, is_one_off, keyhole_name,
+    ComposeService, FILES_LABEL, ProjectModel, SERVICE_LABEL, is_one_off, is_replacement,
+    keyhole_name,
 };
 use super::operator_grants::added_targets;
 use super::resolver::{ComposeResolver, parse};
@@ -28,6 +29,7 @@ use crate::plan::{
 };
 use crate::program::MemoryFile;
 use crate::reconcile::{Reconciler, SecretValues, ServicesSnapshot};
+use crate::record::WantedFile;
 use crate::retire::{remove_volumes, retire, retire_unused, volumes};
 use crate::session::DockerSession;
 
@@ -44,6 +46,9 @@ pub(crate) struct ComposeProject {
     pub(super) override_file: Option<MemoryFile>,
     /// The stage of each service that this command has prepared.
     stages: Mutex<BTreeMap<String, ContainerStage>>,
+    /// The refusals of new windows, which lapse for each service whose containers are replaced. Only
+    /// Docker Compose knows which those are, and only after it has pulled or built their images.
+    refused_windows: Mutex<BTreeMap<String, Failure>>,
     /// The specs to restore once each service's one-off container has started.
     pub(super) pending_restores: Mutex<BTreeMap<String, ServicesSnapshot>>,
 }
@@ -70,6 +75,7 @@ impl ComposeProject {
             config,
             override_file,
             stages: Mutex::default(),
+            refused_windows: Mutex::default(),
             pending_restores: Mutex::default(),
         })
     }
@@ -172,16 +178,17 @@ impl ComposeProject {
             if awaits_database(session, service).await? {
                 continue;
             }
-            let has_outdated = items(&containers).iter().any(|container| {
-                let labels = &container["Labels"];
-                labels[SERVICE_LABEL] == **name
-                    && !is_one_off(labels)
-                    && labels[FILES_LABEL] != service.files_label()
-            });
-            let stage = if has_outdated {
+            let mut replicas = items(&containers)
+                .iter()
+                .map(|container| &container["Labels"])
+                .filter(|labels| labels[SERVICE_LABEL] == **name && !is_one_off(labels));
+            let is_running = replicas.clone().next().is_some();
+            let stage = if replicas.any(|labels| labels[FILES_LABEL] != service.files_label()) {
                 ContainerStage::Undecided
             } else if is_run {
                 ContainerStage::Replacing
+            } else if is_running && self.postpone_window(session, name, service).await? {
+                ContainerStage::Undecided
             } else {
                 ContainerStage::Replaced
             };
@@ -212,6 +219,35 @@ impl ComposeProject {
         Ok(())
     }
 
+    /// Returns whether a service's changes have to wait, because a new window would cut off its running
+    /// containers. This comes before any new value, which would erase the record of their reads.
+    async fn postpone_window(
+        &self,
+        session: &DockerSession,
+        name: &str,
+        service: &ComposeService,
+    ) -> Result<bool, Failure> {
+        if !service.record.files.iter().any(WantedFile::has_window) {
+            return Ok(false);
+        }
+        let request =
+            self.request(&[(service, ContainerStage::Replaced)], UpdateTrigger::Deploy)?;
+        let mut reconciler = Reconciler::for_project(session).await?;
+        let Some(refusal) = reconciler.window_refusal(&request).await? else { return Ok(false) };
+        // An attached command has no end at which it could refuse the window after all.
+        if !self.resolver.command_line.is_detached_up() {
+            let advice = "if this deployment replaces the program, use 'up -d'";
+            return Err(refusal.with_details([advice.to_owned()]));
+        }
+        self.refused_windows.lock().await.insert(name.to_owned(), refusal);
+        Ok(true)
+    }
+
+    /// Fails if Docker Compose has kept a container that a new window would cut off.
+    pub(crate) async fn check_kept_containers(&self) -> Result<(), Failure> {
+        self.refused_windows.lock().await.pop_first().map_or(Ok(()), |(_, refusal)| Err(refusal))
+    }
+
     /// Prepares a service, unless this command has done so.
     pub(super) async fn prepare_once(
         &self,
@@ -224,20 +260,35 @@ impl ComposeProject {
         Ok(())
     }
 
-    /// Sets a service's grants for its new containers. Returns its previous spec if this may have changed it.
+    /// Sets a service's grants for a new container with these labels. Returns its previous spec if this may have changed it.
     pub(super) async fn before_create(
         &self,
         reconciler: &mut Reconciler<'_>,
         session: &DockerSession,
         name: &String,
+        labels: &Value,
     ) -> Result<Option<ServicesSnapshot>, Failure> {
         let Some(service) = self.model.service(name)? else { return Ok(None) };
         self.prepare_once(session, name).await?;
         if self.stages.lock().await.get(name) != Some(&ContainerStage::Undecided) {
             return Ok(None);
         }
-        let request =
+        let mut request =
             self.request(&[(service, ContainerStage::Replacing)], UpdateTrigger::AlreadyApplied)?;
+        let mut refused_windows = self.refused_windows.lock().await;
+        if is_replacement(labels) {
+            // How the old program reads its files says nothing about the new one.
+            let files = request.services.iter_mut().flat_map(|service| &mut service.wanted.files);
+            files.for_each(|file| file.force_window = true);
+            if refused_windows.remove(name).is_some() {
+                session.note(&format!(
+                    "The old containers of {name} kept opening a file that now has a window. If \
+                     the new ones do that too, 'keyhole status' shows LATE OPEN."
+                ));
+            }
+        } else if refused_windows.contains_key(name) {
+            return Ok(None);
+        }
         reconciler.reconcile(&request, &SecretValues::new()).await.map(Some)
     }
 

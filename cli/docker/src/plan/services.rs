@@ -441,6 +441,28 @@ pub(crate) fn release_secret(service: &v1::ServiceInfo, secret: &str) -> Vec<Pla
     steps
 }
 
+/// The service as it is, but with the windows that these steps give its files. Unlike the planned grants,
+/// these need no secret or field that the other steps have yet to create.
+pub(crate) fn with_planned_windows(
+    service: &v1::ServiceInfo,
+    steps: &[PlanStep],
+) -> Option<v1::CreateServiceRequest> {
+    let planned = steps.iter().find_map(|step| match step {
+        PlanStep::UpdateService(update) if update.service == service.id => Some(&update.secret_add),
+        _ => None,
+    })?;
+    let v1::SpecInfo { labels, grants, constraints, pods, update } = service.spec.clone()?;
+    let mut grants = Vec::from_iter(grants.iter().map(to_grant_input));
+    for grant in &mut grants {
+        if let Some(next) = planned.iter().find(|next| next.target == grant.target) {
+            grant.window = next.window;
+            grant.force_window = next.force_window;
+        }
+    }
+    let name = service.name.clone();
+    Some(v1::CreateServiceRequest { name, labels, grants, constraints, pods, update })
+}
+
 /// Undoes a change of a service. `before` is `None` if the change created it.
 pub(crate) fn restore(
     current: &v1::ServiceInfo,

@@ -82,8 +82,8 @@ impl NewWindow {
         }
         if delay > length.duration() {
             return Err(PlanError::FailedPrecondition(format!(
-                "{seen}, so window={length} would cut it off. Nothing was changed. Let it read \
-                 the file only when it starts or reloads, or {way_out}"
+                "{seen}, so window={length} would cut it off. The service was not changed. Let \
+                 it read the file only when it starts or reloads, or {way_out}"
             )));
         }
         Ok((delay > USUAL_START && age < ONGOING_PERIOD).then(|| {
