@@ -37,11 +37,16 @@ pub(crate) fn dir(contexts: &Path, is_shared: bool) -> Option<PathBuf> {
     if required.contains(&JOB_TEMP) && !is_shared {
         return Some(Path::new(&variable(JOB_TEMP)).join(format!("keyhole-{id}")));
     }
-    Some(contexts.join(JOBS_DIR).join(id))
+    Some(jobs_dir(contexts).join(id))
+}
+
+/// Exists once a job has logged in, also if the login itself is saved elsewhere.
+pub(crate) fn jobs_dir(contexts: &Path) -> PathBuf {
+    contexts.join(JOBS_DIR)
 }
 
 pub(crate) fn remove_finished(contexts: &Path) {
-    for job in fs::read_dir(contexts.join(JOBS_DIR)).into_iter().flatten().flatten() {
+    for job in fs::read_dir(jobs_dir(contexts)).into_iter().flatten().flatten() {
         let changed = job.metadata().and_then(|dir| dir.modified());
         if changed.is_ok_and(|at| at.elapsed().is_ok_and(|age| age > MAX_JOB_TIME)) {
             let _left_for_the_next_login = fs::remove_dir_all(job.path());

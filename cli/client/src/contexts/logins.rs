@@ -10,15 +10,37 @@ use std::path::Path;
 use keyhole_terminal::failure::Failure;
 
 use super::{
-    CREDENTIALS_FILE, Context, ContextStore, MANAGERS_FILE, create_and_lock, validate_name,
-    write_current,
+    CREDENTIALS_FILE, Context, ContextStore, DEFAULT, MANAGERS_FILE, create_and_lock,
+    validate_name, write_current,
 };
 use crate::bundle::CredentialBundle;
 use crate::job;
+use crate::options::global::GlobalOptions;
+use crate::options::host::has_manager;
 
 impl ContextStore {
     pub fn is_in_job(&self) -> bool {
         self.job_dir.is_some()
+    }
+
+    /// A warning if jobs log in on this machine, and this command falls back to the runner's own
+    /// context. Its author may expect the login of another job, and so another cluster.
+    pub fn runner_context_warning(global: &GlobalOptions) -> Option<String> {
+        let contexts = Self::open(global).ok()?;
+        let is_chosen = contexts.requested.is_some() || contexts.is_shared;
+        if is_chosen || !job::jobs_dir(&contexts.dir).exists() || contexts.job().ok()?.is_some() {
+            return None;
+        }
+        let name = match Self::selected_context(global).ok()? {
+            Some(context) => context.name,
+            None if has_manager() => DEFAULT.to_owned(),
+            None => return None,
+        };
+        Some(format!(
+            "using this machine's context {name}, because this command does not belong to a job \
+             that has logged in. Run 'keyhole login' in this job, or choose the context with \
+             --context {name} or KEYHOLE_CONTEXT={name}"
+        ))
     }
 
     /// The job's directory, if the job has tried to log in.
@@ -106,6 +128,10 @@ impl ContextStore {
         bundle.replace(&dir.join(CREDENTIALS_FILE))?;
         let _had_none = fs::remove_file(dir.join(MANAGERS_FILE));
         self.forget_failed_login(name);
+        if self.is_in_job() {
+            // A login in the runner's temporary directory works without a writable home.
+            let _only_for_a_warning = create_and_lock(&job::jobs_dir(&self.dir));
+        }
         Ok(())
     }
 

@@ -118,3 +118,42 @@ fn a_refused_job_gets_no_other_credentials() {
     assert_says(&shared(5).keyhole("secret ls"), 0, "");
     assert_eq!(shell.keyhole("context show").stdout, "key\n");
 }
+
+#[test]
+#[ignore = "needs root"]
+fn a_command_without_a_login_warns_that_it_uses_the_runners_context() {
+    let team = Team::start(1);
+    team.bind(DEPLOY);
+    team.create("key --out key.toml");
+    let github = format!("GITHUB_ACTIONS=true RUNNER_TEMP={} GITHUB_RUN_ID", team.dir.display());
+    for (platform, id) in [("github", github.as_str()), ("gitlab", "GITLAB_CI=true CI_JOB_ID")] {
+        let home = team.dir.join(platform);
+        let job = |variables: &str| Job { team: &team, home: &home, variables: variables.into() };
+        let stderr = |job: &Job<'_>, line| {
+            let output = job.keyhole(line);
+            assert_eq!(output.code, 0, "{output:?}");
+            output.stderr
+        };
+        let first = job(&format!("{id}=1"));
+        let second = job(&format!("{id}=2"));
+        // A tool may pass on only HOME and PATH.
+        let tool = job("");
+        stderr(&tool, "context create production --from key.toml");
+        stderr(&tool, "context use production");
+        assert_eq!(stderr(&second, "secret ls"), "");
+
+        log_in_together(std::slice::from_ref(&first), "");
+        assert_eq!(stderr(&first, "secret ls"), "");
+        for job in [&second, &tool] {
+            let warning = stderr(job, "secret ls");
+            assert!(
+                warning.contains("warning: using this machine's context production"),
+                "{warning}"
+            );
+            assert!(warning.contains("--context production"), "{warning}");
+            assert_eq!(stderr(job, "--context production secret ls"), "");
+            assert_eq!(stderr(job, "context show"), "");
+        }
+        assert_eq!(stderr(&job("KEYHOLE_CONTEXT=production"), "secret ls"), "");
+    }
+}
