@@ -229,6 +229,31 @@ groups:
           summary: "A value that is in use, or a certificate, expires soon in {{ $labels.job }}"
           description: "To see which, and what to do, run: keyhole status"
 
+      # A newer manager may report a kind of problem that this file does not know. It also reports how severe that kind is.
+      - record: keyhole:unknown_problems
+        expr: |
+          keyhole_problems{
+            kind!~"locked|no_quorum|cluster|next_start|no_files|tasks_end|fallback|restart|job_failed|mismatch",
+            kind!~"same_name|stale_token|open_login|late_open|refused|rollout|ended|operator_expired|manager_away",
+            kind!~"node_away|not_known|rotation|trial|sync|store|shred|quota|backup|still_in_use|root_ca|ends_soon",
+            kind!~"no_login|sync_note|node_leaving|rejoined|wide_login|key_file|no_sandbox|manual_start|no_node",
+            kind!~"not_used|old_token|not_shown",
+          } > 0 unless keyhole_problems == keyhole_problems_in_progress
+      - alert: KeyholeOtherCriticalProblem
+        expr: max by (job, kind) (keyhole:unknown_problems and keyhole_problem_severity == 2)
+        for: 5m
+        labels: {severity: page}
+        annotations:
+          summary: "{{ $labels.job }} has a critical problem of the kind {{ $labels.kind }}"
+          description: "To see it, run: keyhole status. These alert rules are older than the managers, so load the current ones."
+      - alert: KeyholeOtherProblem
+        expr: max by (job, kind) (keyhole:unknown_problems unless keyhole_problem_severity != 1)
+        for: 10m
+        labels: {severity: warning}
+        annotations:
+          summary: "{{ $labels.job }} has a problem of the kind {{ $labels.kind }}"
+          description: "To see it, run: keyhole status. These alert rules are older than the managers, so load the current ones."
+
   - name: keyhole-managers
     rules:
       - alert: KeyholeNoLeader

@@ -40,7 +40,30 @@ tests:
     promql_expr_test:
       - {expr: count(ALERTS), eval_time: 110m}
 
-  # Everything is wrong, so each alert fires.
+  # A newer manager reports kinds of problems that the rules do not know.
+  - interval: 1m
+    input_series:
+      - {series: 'keyhole_problems{job="a", instance="m1", kind="new_critical"}', values: "1x120"}
+      - {series: 'keyhole_problem_severity{job="a", instance="m1", kind="new_critical"}', values: "2x120"}
+      - {series: 'keyhole_problems{job="a", instance="m1", kind="new_warning"}', values: "3x120"}
+      - {series: 'keyhole_problem_severity{job="a", instance="m1", kind="new_warning"}', values: "1x120"}
+      - {series: 'keyhole_problems{job="a", instance="m1", kind="new_without_severity"}', values: "1x120"}
+      - {series: 'keyhole_problems{job="a", instance="m1", kind="new_note"}', values: "1x120"}
+      - {series: 'keyhole_problem_severity{job="a", instance="m1", kind="new_note"}', values: "0x120"}
+      - {series: 'keyhole_problems{job="a", instance="m1", kind="new_but_absent"}', values: "0x120"}
+      - {series: 'keyhole_problem_severity{job="a", instance="m1", kind="new_but_absent"}', values: "2x120"}
+      - {series: 'keyhole_problems{job="a", instance="m1", kind="new_progress"}', values: "1x120"}
+      - {series: 'keyhole_problems_in_progress{job="a", instance="m1", kind="new_progress"}', values: "1x120"}
+      - {series: 'keyhole_problem_severity{job="a", instance="m1", kind="new_progress"}', values: "1x120"}
+    promql_expr_test:
+      - expr: count by (kind, severity) (ALERTS{alertstate="firing"})
+        eval_time: 110m
+        exp_samples:
+          - {labels: '{kind="new_critical", severity="page"}', value: 1}
+          - {labels: '{kind="new_warning", severity="warning"}', value: 1}
+          - {labels: '{kind="new_without_severity", severity="warning"}', value: 1}
+
+  # Everything is wrong, so the alert for each known problem fires.
   - interval: 1m
     input_series:
       - {series: 'keyhole_problems{job="a", instance="m1", kind="locked"}', values: "1x120"}

@@ -11,7 +11,7 @@ use std::time::{Duration, Instant};
 
 use futures::FutureExt;
 use futures::future::BoxFuture;
-use keyhole_state::problems::ProblemKind;
+use keyhole_state::problems::{ProblemKind, Severity};
 use keyhole_state::{Cluster, Scope, State};
 use keyhole_wire::metrics::{DaemonReport, Family, Histogram, MetricsPage, duration_histogram};
 use parking_lot::Mutex;
@@ -122,6 +122,18 @@ fn report_problems(page: &mut MetricsPage, counts: &ProblemCounts) {
         .map(|kind| (kind, f64::from(*counts.in_progress.get(kind).unwrap_or(&0))));
     let help = "Problems that are a normal part of a healthy rollout, by kind";
     page.gauges("problems_in_progress", help, "kind", series);
+
+    // A label of `problems` would break the released rules, which compare it with the gauge above.
+    let series = ProblemKind::ALL.iter().map(|kind| {
+        let severity = match kind.severity() {
+            Severity::Note => 0.0,
+            Severity::Warning => 1.0,
+            Severity::Critical => 2.0,
+        };
+        (kind.as_str(), severity)
+    });
+    let help = "The severity of each kind of problem: 0 for a note, 1 for a warning, 2 if critical";
+    page.gauges("problem_severity", help, "kind", series);
 }
 
 /// Collects the list for the next scrape.

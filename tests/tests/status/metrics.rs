@@ -146,6 +146,10 @@ fn the_alerts_and_the_dashboard_are_valid_and_use_what_the_daemons_report() {
     let strange =
         "keyhole_request_duration_seconds_count{method=\"other\",code=\"UNIMPLEMENTED\"} 1";
     wait_for_metric(addresses[0], strange);
+    for (kind, severity) in [("not_used", 0), ("fallback", 1), ("no_files", 2)] {
+        let line = format!("keyhole_problem_severity{{kind=\"{kind}\"}} {severity}");
+        wait_for_metric(addresses[0], &line);
+    }
 
     let mut reported = BTreeSet::new();
     for address in addresses {
@@ -180,6 +184,15 @@ fn each_alert_has_the_severity_of_its_problem() {
         };
         assert_eq!(found.as_deref(), expected, "{metric}");
     }
+}
+
+#[test]
+fn the_alerts_for_unknown_problems_leave_out_exactly_the_known_kinds() {
+    let rules = std::fs::read_to_string(RULES).unwrap();
+    let matcher = Regex::new(r#"kind!~"(.*)""#).unwrap();
+    let lists = matcher.captures_iter(&rules).map(|found| found.get(1).unwrap().as_str());
+    let left_out = BTreeSet::from_iter(lists.flat_map(|list| list.split('|')));
+    assert_eq!(left_out, ProblemKind::ALL.iter().map(|kind| kind.as_str()).collect());
 }
 
 #[test]
