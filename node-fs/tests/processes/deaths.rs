@@ -184,11 +184,18 @@ pub(crate) fn a_stuck_worker_is_replaced_and_its_callers_are_served() {
     drop(node);
 }
 
+/// Linux 7.3 lets SIGKILL terminate the jammed worker, so its successor answers the read. On older
+/// kernels, the supervisor has to abort the connection, which fails the read.
 pub(crate) fn a_worker_that_cannot_even_be_killed_is_replaced() {
     let dir = Dir::new();
     let mut node = Node::start(&dir);
-    assert!(read_within(&dir.file("jammed"), TIMEOUT).is_err());
+    let jammed = node.worker(None);
+    let open = File::open(dir.file("plain")).unwrap();
+    let read = read_within(&dir.file("jammed"), TIMEOUT);
     wait_for(TIMEOUT, "the next worker serves", || std::fs::read(dir.file("plain")).ok());
+    assert!(!is_alive(jammed));
+    let is_aborted = open.metadata().is_err();
+    assert_eq!(read.ok(), (!is_aborted).then(content));
     node.signal(Signal::TERM);
     assert!(node.wait().success());
 }

@@ -1,6 +1,6 @@
 //! A worker that serves a small filesystem with four files. `plain` is an ordinary file. Opening
 //! `poison` makes the worker crash, and opening `stuck` makes it hang. Reading `jammed` makes it
-//! hang in the kernel, so that not even SIGKILL terminates it.
+//! hang in the kernel, where older kernels do not even let SIGKILL terminate it.
 
 use std::ffi::OsStr;
 use std::process::ExitCode;
@@ -131,7 +131,7 @@ impl Filesystem for TestFilesystem {
 
     fn read(
         &self,
-        _: &Request,
+        request: &Request,
         ino: INodeNo,
         handle: FileHandle,
         offset: u64,
@@ -141,7 +141,7 @@ impl Filesystem for TestFilesystem {
         reply: ReplyData,
     ) {
         let _serving = self.meter.serving();
-        if ino.0 == JAMMED {
+        if ino.0 == JAMMED && request.request_id().0 & RESENT == 0 {
             // The kernel first waits for the answer to this READ.
             self.notifier.get().unwrap().inval_inode(ino, 0, 0).unwrap();
         }

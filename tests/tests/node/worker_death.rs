@@ -12,7 +12,7 @@ use keyhole_tests::counters::{MIN_SEQUENCES, STOP, SharedCounters};
 use keyhole_tests::labelled::{Label, value};
 use keyhole_tests::operator::Operator;
 use keyhole_tests::reader::{ExpectedView, Reader, ReaderSpec};
-use keyhole_tests::{Clock, Cluster, Node, NodeOptions, TestEnv, is_soak, wait};
+use keyhole_tests::{Clock, Cluster, Daemon, Node, NodeOptions, TestEnv, is_soak, wait};
 use rustix::process::{Pid, Signal, kill_process};
 
 const FILES: u32 = 4;
@@ -103,6 +103,33 @@ fn a_hundred_readers_notice_no_worker_crash() {
     println!("longest pause of a reader: {:.1} ms", report.longest_micros as f64 / 1e3);
     assert!(report.reads > 1_000 && report.changed > 0, "{report:?}");
     assert!(report.longest_micros < 10_000_000, "a reader waited too long: {report:?}");
+}
+
+/// The kernel sends a dead worker's request again, so it could kill one successor after the other.
+#[test]
+#[ignore = "needs root"]
+fn a_read_that_kills_every_worker_is_given_up() {
+    let cluster = Cluster::start();
+    let mut node = cluster.node();
+    cluster.ok_with(["secret", "create", "pw", "-"], b"kept");
+    cluster.ok(["service", "create", "web", "--secret", "pw"]);
+    let task = node.task("web");
+    let file = task.open(node.path("pw"), libc::O_RDONLY).unwrap();
+
+    // From now on, each new worker is killed when it fetches a value for a READ.
+    let mut strace = Command::new("strace");
+    strace.args(["-f", "-e", "trace=pread64", "-e", "inject=pread64:signal=KILL"]);
+    strace.args(["-P", "/memfd:keyhole-values", "-P", "/memfd:keyhole-values (deleted)"]);
+    strace.args(["-p", &node.supervisor().pid().to_string()]);
+    let mut strace = Daemon::start(node.test_env(), "strace", strace);
+    strace.wait_for_word("attached");
+    kill_worker(&node);
+    assert_eq!(task.read(file, 4), Err(keyhole_tests::Errno(libc::EIO)));
+    let deaths = node.supervisor().log().matches("worker died").count();
+    assert!(deaths > 5, "{}", node.supervisor().log());
+
+    drop(strace);
+    assert_eq!(task.read(file, 4).as_deref(), Ok(b"kept".as_slice()));
 }
 
 /// Guarantee G9 in the worst case. The node's certificate expired too long ago to be renewed. No
