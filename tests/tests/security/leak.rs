@@ -22,7 +22,7 @@ use keyhole_tests::scan::{self, Needle};
 use keyhole_tests::{
     Cluster, CommandOutput, Machine, NodeOptions, TestEnv, scan_target_binary, wait,
 };
-use rustix::process::{Resource, Rlimit, Signal, setrlimit};
+use rustix::process::{Resource, Rlimit, Signal, getrlimit, setrlimit};
 
 use crate::rotator::sync::SyncFixture;
 
@@ -79,13 +79,20 @@ fn assert_not_in_memory(who: &str, pid: i32, needles: &[Needle]) {
     assert!(odd.is_empty(), "{who}: not searched: {odd:?}");
 }
 
+/// Lets the kernel write a core file when a daemon crashes, if the daemon allows it. sudo lowers the
+/// hard limit to 0, and only `CAP_SYS_RESOURCE` can raise it again.
+fn allow_core_files() {
+    if setrlimit(Resource::Core, Rlimit { current: None, maximum: None }).is_err() {
+        let maximum = getrlimit(Resource::Core).maximum;
+        println!("this machine limits core files to {maximum:?} bytes");
+        setrlimit(Resource::Core, Rlimit { current: maximum, maximum }).expect("anybody may");
+    }
+}
+
 #[test]
 #[ignore = "needs root"]
 fn no_plaintext_remains_after_a_full_secret_lifecycle() {
-    // With this limit, the kernel writes a core file when a daemon crashes, if the daemon allows
-    // it.
-    let unlimited = Rlimit { current: None, maximum: None };
-    setrlimit(Resource::Core, unlimited).expect("root may");
+    allow_core_files();
     let loud = ["--log-level", "trace"];
     let cluster = Cluster::start_with(Arc::new(TestEnv::new()), &loud);
     // The log has so many lines that another line may contain "ready" first. So ask the manager
