@@ -53,7 +53,8 @@ class Machine:
         return Path(f"/proc/{self.init_pid}/root{inside}")
 
     def start(self, command: str, **streams: Any) -> "subprocess.Popen[str]":
-        enter = [*in_cgroup(self.cgroup / "login"), "nsenter", "--target", self.init_pid, "--all"]
+        without_clock = ["setpriv", "--bounding-set", "-sys_time"]
+        enter = [*in_cgroup(self.cgroup / "login"), *without_clock, "nsenter", "--target", self.init_pid, "--all"]
         environment = ["env", "-i", "-C", ENVIRONMENT["HOME"], *map("=".join, self.variables.items())]
         return subprocess.Popen([*enter, *environment, "bash", "-eo", "pipefail", "-c", command], text=True, **streams)
 

@@ -34,6 +34,9 @@ default_ulimits = ["nofile=1024:1024", "nproc=1024:1024"]
 END
 "#;
 
+/// Enters the machine whose first process follows. As in [`BOOT`], nothing there may set the clock.
+const ENTER: [&str; 6] = ["setpriv", "--bounding-set", "-sys_time", "nsenter", "--all", "--target"];
+
 /// The environment of root's commands.
 const ENVIRONMENT: [(&str, &str); 2] =
     [("HOME", "/root"), ("PATH", "/usr/local/sbin:/usr/local/bin:/usr/sbin:/usr/bin:/sbin:/bin")];
@@ -197,11 +200,13 @@ impl Systemd {
 
     /// The command of [`Self::log_in`], for a caller that needs more time.
     pub fn login_command(&self, script: &str) -> Command {
-        let enter =
-            r#"mkdir -p "$0" && echo 0 > "$0/cgroup.procs" && exec nsenter -t "$1" -a sh -ec "$2""#;
+        let in_cgroup = r#"mkdir -p "$0" && echo 0 > "$0/cgroup.procs" && exec "$@""#;
         let mut command = Command::new("sh");
-        command.args(["-c", enter]).arg(self.cgroup.path().join("login"));
-        command.args([&self.init_pid.to_string(), script]).env_clear().envs(ENVIRONMENT);
+        command.args(["-c", in_cgroup]).arg(self.cgroup.path().join("login")).args(ENTER);
+        command
+            .args([&self.init_pid.to_string(), "sh", "-ec", script])
+            .env_clear()
+            .envs(ENVIRONMENT);
         die_with_parent(&mut command, libc::SIGKILL);
         command
     }
@@ -219,8 +224,8 @@ impl Systemd {
 
     /// A shell command inside, for another thread to run.
     pub fn command(&self, script: &str) -> Command {
-        let mut command = Command::new("nsenter");
-        command.args(["-t", &self.init_pid.to_string(), "-a", "sh", "-ec", script]);
+        let mut command = Command::new(ENTER[0]);
+        command.args(&ENTER[1..]).args([&self.init_pid.to_string(), "sh", "-ec", script]);
         command.env_clear().envs(ENVIRONMENT);
         die_with_parent(&mut command, libc::SIGKILL);
         command

@@ -214,3 +214,15 @@ fn a_killed_test_leaves_no_machine_running() {
         events => Err(events),
     });
 }
+
+#[test]
+#[ignore = "needs root"]
+fn nothing_on_a_machine_may_set_the_shared_clock() {
+    const CAP_SYS_TIME: u64 = 1 << 25;
+    let test_env = TestEnv::new();
+    let machine = Systemd::boot(&test_env, &[]);
+    let script = "grep -hE '^Cap(Bnd|Prm)' /proc/1/status /proc/self/status | cut -f 2";
+    let sets = machine.ok(script) + &machine.log_in(script).stdout;
+    let sets = Vec::from_iter(sets.lines().map(|set| u64::from_str_radix(set, 16).unwrap()));
+    assert!(sets.len() == 8 && sets.iter().all(|set| set & CAP_SYS_TIME == 0), "{sets:x?}");
+}
