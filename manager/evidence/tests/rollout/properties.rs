@@ -13,6 +13,9 @@ use crate::world::{App, Value, World};
 /// Every bad value shows within this time.
 const MONITOR_SECONDS: u64 = 7;
 
+const PLATFORMS: [Platform; 4] =
+    [Platform::Unit, Platform::Container, Platform::Pod, Platform::Supervised];
+
 /// The numbers are those of secrets and machines.
 #[derive(Debug, Clone, Copy)]
 enum Event {
@@ -36,6 +39,7 @@ struct Scenario {
     platform: Platform,
     on_rotate: &'static str,
     has_restart_policy: bool,
+    has_checks: bool,
     falls_back: bool,
     /// Each with the seconds until the next.
     events: Vec<(Event, u64)>,
@@ -69,13 +73,14 @@ fn event() -> impl Strategy<Value = Event> {
 prop_compose! {
     fn scenario()(
         level in prop::sample::select(&[4, 5, 5][..]),
-        platform in prop::sample::select(&[Platform::Unit, Platform::Supervised][..]),
+        platform in prop::sample::select(&PLATFORMS[..]),
         on_rotate in prop::sample::select(&["restart", "reload"][..]),
         has_restart_policy in any::<bool>(),
+        has_checks in any::<bool>(),
         falls_back in any::<bool>(),
         events in prop::collection::vec((event(), prop_oneof![15 => 0..20u64, 1 => 290..700u64]), 1..9),
     ) -> Scenario {
-        Scenario { level, platform, on_rotate, has_restart_policy, falls_back, events }
+        Scenario { level, platform, on_rotate, has_restart_policy, has_checks, falls_back, events }
     }
 }
 
@@ -83,7 +88,11 @@ impl Scenario {
     /// Calls `check` after each second. Ends with good values, and without disturbances.
     fn play(&self, mut check: impl FnMut(&World)) -> World {
         let mut world = World::at_level(self.level, self.platform, self.on_rotate);
-        world.has_restart_policy = self.has_restart_policy || self.platform != Platform::Unit;
+        world.has_restart_policy = self.has_restart_policy || self.platform == Platform::Supervised;
+        world.has_checks = self.has_checks;
+        if self.platform == Platform::Pod {
+            world.add_deployment();
+        }
         world.update(|spec| spec.update.monitor_millis = Some(MONITOR_SECONDS * 1000));
         if self.falls_back {
             world.update(|spec| spec.update.failure_action = None);
@@ -284,8 +293,12 @@ proptest! {
     #[test]
     fn rollouts_are_paced_tell_the_truth_and_finish_by_themselves(scenario in scenario()) {
         // A limit of G38: without names or owners, any new task counts as a successor.
-        let has_false_successors = scenario.platform == Platform::Supervised
-            && scenario.events.iter().any(|(event, _)| matches!(event, Event::RestartByHand(_) | Event::CutPower(_) | Event::Reread(_)));
+        // So does a pod that replaces one of the same owner.
+        let has_false_successors = scenario.events.iter().any(|(event, _)| match event {
+            Event::RestartByHand(_) => matches!(scenario.platform, Platform::Supervised | Platform::Pod),
+            Event::CutPower(_) | Event::Reread(_) => scenario.platform == Platform::Supervised,
+            _ => false,
+        });
         let mut pacing = Pacing::default();
         let world = scenario.play(|world| {
             check_phase(world);

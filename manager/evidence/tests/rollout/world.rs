@@ -63,7 +63,7 @@ pub(crate) struct World {
     pub(crate) urgent_change: Option<Revision>,
     /// By secret and version.
     values: [Vec<Value>; 2],
-    started_tasks: u128,
+    started_runs: u128,
     platform: Platform,
 }
 
@@ -108,7 +108,7 @@ impl World {
             max_failures: u64::MAX,
             urgent_change: None,
             values: [vec![Value::Good], vec![Value::Good]],
-            started_tasks: 0,
+            started_runs: 0,
             platform,
         };
         world.run(Command::Init(Box::new(fixture::init_cluster())));

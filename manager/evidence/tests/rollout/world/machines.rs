@@ -2,15 +2,17 @@
 
 use std::time::Duration;
 
-use keyhole_domain::{NodeId, Revision, TaskId, Timestamp, ValueKey, Version};
+use keyhole_domain::{NodeId, Pod, Revision, TaskId, Timestamp, ValueKey, Version};
 use keyhole_evidence::rollout::{
-    Exit, ExitStatus, Health, Observation, Receipt, Replica, WorkerFailures,
+    Exit, ExitStatus, Health, Observation, Owner, Receipt, Replica, WorkerFailures,
 };
-use keyhole_state::{Command, Platform, ReplicaRef};
+use keyhole_state::{Command, OwnerRef, Platform, ReplicaRef};
 
 use super::{SECOND, Value, Versions, World, secret, secret_id, service};
 
 const START_SECONDS: u64 = 2;
+/// After this long, Docker and Kubernetes call a replica unhealthy that has never passed its check.
+const START_PERIOD_SECONDS: u64 = 20;
 
 /// A machine with one replica.
 #[derive(Debug)]
@@ -37,6 +39,12 @@ pub(crate) struct App {
     cache: (Versions, Revision),
     /// What the node has yet to tell the managers.
     unsent: Vec<Command>,
+}
+
+impl App {
+    pub(crate) fn is_pod(&self) -> bool {
+        self.id.owner.is_some()
+    }
 }
 
 #[derive(Debug, Clone)]
@@ -67,7 +75,7 @@ impl World {
             cured_at: self.now,
             is_running: false,
             is_offline: false,
-            has_power: true,
+            has_power: false,
             unknown_since: None,
             survey_seconds: 0,
             survey: None,
@@ -75,6 +83,22 @@ impl World {
             unsent: Vec::new(),
         });
         self.restart(self.apps.len() - 1);
+    }
+
+    /// Makes the replicas the pods of a Deployment. Their kubelets restart them in place after a crash.
+    pub(crate) fn add_deployment(&mut self) {
+        let owner =
+            OwnerRef { kind: "Deployment".into(), namespace: "shop".into(), name: "web".into() };
+        // The managers evict pods only for `--on-rotate restart`.
+        let platform = if self.reloads() { Platform::Supervised } else { Platform::Pod };
+        for app in &mut self.apps {
+            app.id.owner = Some(owner.clone().into());
+            app.id.platform = platform;
+        }
+        self.has_restart_policy = true;
+        self.update(|spec| spec.pods = vec!["shop/web".parse().unwrap()]);
+        (0..self.apps.len()).for_each(|number| self.restart(number));
+        self.now.0 += 3600 * SECOND;
     }
 
     /// The versions that a replica would read now, and the revision that its node shows.
@@ -106,13 +130,18 @@ impl World {
 
     fn claim(&mut self, number: usize, is_running: bool, succeeds: Option<TaskId>) {
         let ReplicaRef { task: id, node, .. } = self.apps[number].id;
-        let cgroup = String::new();
+        let pod = self.apps[number].is_pod().then(|| Pod {
+            namespace: "shop".to_owned(),
+            name: id.to_string(),
+            uid: id.to_string(),
+            account: "web".to_owned(),
+        });
         let claim = Command::ClaimTask {
             id,
             service: service(),
             node,
-            cgroup,
-            pod: None,
+            cgroup: String::new(),
+            pod,
             is_running,
             succeeds,
         };
@@ -126,18 +155,39 @@ impl World {
     /// The new task inherits the canary version of the task that it `succeeds`.
     fn replace(&mut self, number: usize, succeeds: Option<TaskId>) {
         self.stop(number, ExitStatus::Stopped);
-        self.started_tasks += 1;
-        let id = &mut self.apps[number].id;
-        for exit in self.exits.iter_mut().filter(|exit| exit.id.node == id.node) {
-            exit.can_start = false;
+        if self.apps[number].is_pod() && self.apps[number].has_power {
+            self.delete_pod(number);
         }
-        id.task = TaskId::from_entropy(self.started_tasks.to_be_bytes());
-        id.run = id.task.to_string();
-        if id.platform != Platform::Unit {
+        self.started_runs += 1;
+        let id = &mut self.apps[number].id;
+        id.task = TaskId::from_entropy(self.started_runs.to_be_bytes());
+        if !id.has_stable_name() {
             id.name = id.task.to_string();
         }
         self.claim(number, self.apps[number].is_offline, succeeds);
+        self.start_run(number);
+    }
 
+    /// The containers of a pod restart, and its task stays.
+    fn restart_in_place(&mut self, number: usize) {
+        self.stop(number, ExitStatus::Stopped);
+        self.started_runs += 1;
+        self.start_run(number);
+    }
+
+    /// The managers leave out the exits of a pod that no longer exists.
+    fn delete_pod(&mut self, number: usize) {
+        let task = self.apps[number].id.task;
+        self.exits.retain(|exit| exit.id.task != task);
+        self.end_task(number);
+    }
+
+    fn start_run(&mut self, number: usize) {
+        let id = &mut self.apps[number].id;
+        id.run = self.started_runs.to_string();
+        for exit in self.exits.iter_mut().filter(|exit| exit.id.node == id.node) {
+            exit.can_start = false;
+        }
         let (versions, revision) = self.files(&self.apps[number]);
         let app = &mut self.apps[number];
         app.versions = versions;
@@ -160,13 +210,16 @@ impl World {
                 status,
                 receipt,
                 is_restarted: self.has_restart_policy,
-                can_start: status != ExitStatus::Stopped,
+                can_start: status != ExitStatus::Stopped && id.owner.is_none(),
                 is_removed: false,
                 is_active: false,
                 values: None,
             });
             self.forget_old_crash(number);
-            self.end_task(number);
+            self.apps[number].is_running = false;
+            if !self.apps[number].is_pod() {
+                self.end_task(number);
+            }
         }
     }
 
@@ -181,17 +234,21 @@ impl World {
     }
 
     fn end_task(&mut self, number: usize) {
-        if std::mem::take(&mut self.apps[number].is_running) {
-            let ReplicaRef { task: id, node, .. } = self.apps[number].id;
-            self.send(number, Command::EndTask { id, node, reason: String::new() });
-        }
+        let ReplicaRef { task: id, node, .. } = self.apps[number].id;
+        self.send(number, Command::EndTask { id, node, reason: String::new() });
     }
 
     /// The node records no exit.
     pub(crate) fn cut_power(&mut self, number: usize) {
-        self.apps[number].is_offline = true;
-        self.apps[number].has_power = false;
-        self.end_task(number);
+        let app = &mut self.apps[number];
+        let had_power = std::mem::take(&mut app.has_power);
+        let was_running = std::mem::take(&mut app.is_running);
+        app.is_offline = true;
+        if app.is_pod() && had_power {
+            self.delete_pod(number);
+        } else if was_running {
+            self.end_task(number);
+        }
     }
 
     /// Reconnects all machines, and boots those without power.
@@ -276,6 +333,11 @@ impl World {
                 observed.unresponsive.insert(app.id.node);
             }
         }
+        if let Some(id) = &self.apps[0].id.owner {
+            let wanted = self.apps.len();
+            let unobserved = observed.offline.len() + observed.unresponsive.len();
+            observed.owners.insert(*id.clone(), Owner { wanted, unobserved, ..Owner::default() });
+        }
         observed
     }
 
@@ -293,7 +355,7 @@ impl World {
         Survey {
             change: self.rollout().map(|rollout| rollout.change.revision),
             at: self.now,
-            replica: app.is_running.then(|| self.replica(app)),
+            replica: (app.is_running || app.is_pod()).then(|| self.replica(app)),
             exits: self.exits.iter().filter(|exit| exit.id.node == app.id.node).cloned().collect(),
         }
     }
@@ -304,6 +366,12 @@ impl World {
         let (health, since) = if self.serves(app) || has_failing_workers {
             let ready_at = Timestamp(app.started_at.0 + START_SECONDS * SECOND);
             (Health::Healthy, ready_at.max(app.cured_at))
+        } else if !app.is_running {
+            (Health::Unhealthy, self.now)
+        } else if age >= START_PERIOD_SECONDS
+            && (app.is_pod() || app.id.platform == Platform::Container)
+        {
+            (Health::Unhealthy, Timestamp(app.read_at.0 + START_PERIOD_SECONDS * SECOND))
         } else {
             (Health::Starting, app.read_at)
         };
@@ -365,7 +433,7 @@ impl World {
     fn new_order(&self, app: &App) -> Option<(String, u64)> {
         let rollout = self.rollout().filter(|rollout| rollout.progress.pause.is_none())?;
         let target = rollout.ordered_runs().find(|target| {
-            target.run == app.id.run || !app.is_running && target.is_same_slot(&app.id)
+            target.is_same_run(&app.id) || !app.is_running && target.is_same_slot(&app.id)
         })?;
         let order = (target.run.clone(), rollout.change.revision.index);
         let is_broken = self.reloads() && !app.is_running && rollout.broken_by(target).is_some();
@@ -374,18 +442,32 @@ impl World {
     }
 
     fn carry_out(&mut self, number: usize, order: (String, u64)) {
+        let mut steps = self.rollout().unwrap().progress.steps.iter();
+        let is_eviction = steps.any(|step| step.replica.run == order.0 && step.is_eviction());
         self.orders.push(order);
         let app = &self.apps[number];
-        if !app.is_running {
+        if is_eviction {
             self.restart(number);
+        } else if !app.is_running {
+            self.start_again(number);
         } else if self.reloads() {
             self.record_receipt(number);
             if self.awaits_notification(&self.apps[number]) {
                 self.apps[number].notified = self.files(&self.apps[number]).0;
                 self.reread(number);
             }
+        } else if app.is_pod() {
+            self.restart_in_place(number);
         } else {
             self.replace(number, Some(app.id.task));
+        }
+    }
+
+    fn start_again(&mut self, number: usize) {
+        if self.apps[number].is_pod() {
+            self.restart_in_place(number);
+        } else {
+            self.restart(number);
         }
     }
 
@@ -402,7 +484,7 @@ impl World {
         }
         let app = &self.apps[number];
         if !app.is_running && app.has_power && self.has_restart_policy {
-            self.restart(number);
+            self.start_again(number);
         } else if let Value::ExitsAfter(seconds) = self.effect(app.versions)
             && self.now.0 >= app.read_at.0 + seconds * SECOND
         {
