@@ -1,4 +1,4 @@
-//! Gathers the observations from which `keyhole_evidence::rollout` judges services.
+//! Gathers the observations from which `keyhole_rollout` judges services.
 //!
 //! Invariant: a node is asked only after it has confirmed the change, so its answer is about the
 //! new files.
@@ -10,8 +10,8 @@ mod records;
 use std::collections::{BTreeMap, BTreeSet};
 
 use keyhole_domain::{NodeId, OnRotate, ServiceId};
-use keyhole_evidence::rollout::Observation;
 use keyhole_proto::v1;
+use keyhole_rollout::Observation;
 use keyhole_state::{Platform, Rollout, State};
 
 pub(crate) use self::records::sanitize;

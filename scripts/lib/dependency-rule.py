@@ -22,10 +22,11 @@ ALLOWED = {
     "wire": {"domain", "proto", "secmem", "seal"},
     "state": {"domain"},
     "evidence": {"domain", "state"},
+    "rollout": {"domain", "state", "evidence"},
     "view": {"domain"},
     "render": {"domain", "secmem"},
     "store": {"domain", "proto", "secmem", "state", "wire"},
-    "manager": {"domain", "proto", "secmem", "state", "store", "evidence", "render", "wire", "memdisk"},
+    "manager": {"domain", "proto", "secmem", "state", "store", "evidence", "rollout", "render", "wire", "memdisk"},
     "node-fs": {"domain", "proto", "secmem", "view", "wire"},
     "rotator": {"domain", "proto", "secmem", "wire"},
     "terminal": {"domain", "proto", "secmem", "state", "wire"},
@@ -46,6 +47,7 @@ PURE = {
     "domain": {"humantime", "serde", "thiserror"},
     "state": {"humantime", "parking_lot", "thiserror"},
     "evidence": {"humantime", "serde", "serde_json"},
+    "rollout": {"humantime"},
     "view": {"serde", "sha2", "thiserror"},
 }
 # Members that may override the workspace's ban on unsafe code.

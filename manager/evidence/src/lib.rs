@@ -2,7 +2,7 @@
 //!
 //! [`holders`] lists everything that may have a version, each with a [`Reason`]. [`HolderCheck::effect`]
 //! says which reasons block which command. [`nodes_to_poll`] says which nodes to ask first. [`audit`] answers
-//! the same question for the past. [`rollout`] answers "is this service healthy?".
+//! the same question for the past.
 //!
 //! A template renders a secret, its *result*, from other secrets, its *inputs*. A *carrier* of a
 //! secret is any secret that may contain it: the secret itself, or a result rendered from it.
@@ -20,7 +20,6 @@ mod in_use;
 mod logins;
 mod projects;
 mod reports;
-pub mod rollout;
 mod routes;
 pub mod service_file;
 mod task_rows;
@@ -37,7 +36,7 @@ pub use in_use::{
     RemovedParty, StillInUse, is_any_version_active, removed_parties_knowing, still_in_use,
 };
 pub use logins::proving_addresses;
-pub use projects::{database_admin_warnings, idle_project_warnings};
+pub use projects::{NO_CONTAINER, database_admin_warnings, idle_project_warnings, is_in_project};
 pub use reports::{
     NodeReport, Process, Reader, Reports, SecretReport, ServiceRead, TaskReads, UnknownVersion,
 };

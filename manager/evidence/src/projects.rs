@@ -8,10 +8,10 @@ use std::collections::BTreeSet;
 use keyhole_domain::{DATABASE_ADMIN_LABEL, PROJECT_LABEL, SecretId};
 use keyhole_state::{ScopedState, Service};
 
-pub(crate) const NO_CONTAINER: &str = "no running container gets the new value; if one was started with plain \
+pub const NO_CONTAINER: &str = "no running container gets the new value; if one was started with plain \
     'docker compose', replace it with 'keyhole docker compose up -d'";
 
-pub(crate) fn is_in_project(service: &Service) -> bool {
+pub fn is_in_project(service: &Service) -> bool {
     service.spec.labels.as_map().contains_key(PROJECT_LABEL)
 }
 

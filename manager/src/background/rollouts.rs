@@ -11,7 +11,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use keyhole_domain::{Revision, ServiceId};
-use keyhole_evidence::rollout::{Assessment, Phase, WATCH_PERIOD, assess};
+use keyhole_rollout::{Assessment, Phase, WATCH_PERIOD, assess};
 use keyhole_state::{Command, FallbackUpdate, RolloutUpdate, State};
 use tokio::time::{Instant, sleep, timeout_at};
 

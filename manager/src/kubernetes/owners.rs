@@ -4,7 +4,7 @@
 
 use hyper::{Method, StatusCode};
 use keyhole_domain::{KUBERNETES_NAME, OnRotate, TaskId};
-use keyhole_evidence::rollout::{Owner, Replacement};
+use keyhole_rollout::{Owner, Replacement};
 use keyhole_state::{OwnerRef, Service};
 use serde_json::{Value, json};
 

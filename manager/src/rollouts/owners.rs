@@ -3,7 +3,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use keyhole_domain::TaskId;
-use keyhole_evidence::rollout::Observation;
+use keyhole_rollout::Observation;
 use keyhole_state::{OwnerRef, Rollout, Service, State};
 
 use super::records::sanitize;

@@ -4,8 +4,8 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use futures::stream::{self, StreamExt, TryStreamExt};
 use keyhole_domain::{OnRotate, Pod, TaskId, Timestamp};
-use keyhole_evidence::rollout::{Exit, ExitStatus, Health, Observation, Replica};
 use keyhole_proto::v1;
+use keyhole_rollout::{Exit, ExitStatus, Health, Observation, Replica};
 use keyhole_state::{Platform, Rollout};
 
 use super::owners::OwnerSearch;

@@ -1,4 +1,4 @@
-//! Converts a node's report for `keyhole_evidence::rollout`.
+//! Converts a node's report for `keyhole_rollout`.
 //!
 //! Invariant: a node reports only on its own tasks, and only for a service that it has run.
 
@@ -6,10 +6,8 @@ use std::os::unix::process::ExitStatusExt;
 use std::time::Duration;
 
 use keyhole_domain::{NodeId, Revision, Timestamp, ValueKey, Version};
-use keyhole_evidence::rollout::{
-    Exit, ExitStatus, FailedRestart, Health, Receipt, Replica, WorkerFailures,
-};
 use keyhole_proto::v1;
+use keyhole_rollout::{Exit, ExitStatus, FailedRestart, Health, Receipt, Replica, WorkerFailures};
 use keyhole_state::{Platform, ReplicaRef, Rollout, State};
 
 use super::ObservedRollout;

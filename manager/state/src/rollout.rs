@@ -2,7 +2,7 @@
 //! files.
 //!
 //! A command that changes the files begins the rollout. The leader then records its progress, by
-//! the rules in `keyhole_evidence::rollout`. Invariant: a restart is recorded before it is ordered,
+//! the rules in `keyhole_rollout`. Invariant: a restart is recorded before it is ordered,
 //! so the next leader knows it.
 
 mod track;
@@ -155,7 +155,7 @@ pub struct Step {
     pub first_read_millis: Option<u64>,
 }
 
-/// How far a [`Step`] has come. `keyhole_evidence::rollout::transition` has all transitions.
+/// How far a [`Step`] has come. `keyhole_rollout::transition` has all transitions.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum StepState {
     /// The replica has not run with the change yet.

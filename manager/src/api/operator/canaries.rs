@@ -5,8 +5,8 @@ use std::time::Duration;
 
 use keyhole_domain::{NodeId, OnRotate, ReadPattern, SecretId, TaskId};
 use keyhole_evidence::nodes_to_poll;
-use keyhole_evidence::rollout::{CanaryJudge, CanaryVerdict, Report};
 use keyhole_proto::v1;
+use keyhole_rollout::{CanaryJudge, CanaryVerdict, Report};
 use keyhole_state::plan::canary::{
     TaskActivity, candidates, check_mismatches, find_tasks, read_pattern, uncovered_services,
 };

@@ -8,8 +8,8 @@ use std::collections::BTreeSet;
 use std::time::Duration;
 
 use keyhole_domain::{SecretId, ServiceId};
-use keyhole_evidence::rollout::{Phase, ReplicaState, Report, replica_statuses};
 use keyhole_proto::v1::{self, replica_info, rollout_info};
+use keyhole_rollout::{Phase, ReplicaState, Report, replica_statuses};
 use keyhole_state::problems::Problem;
 use keyhole_state::{FindingKind, LookupIntent, Rollout, Scope, ScopedState, State};
 use tonic::Status;

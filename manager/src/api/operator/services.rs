@@ -6,8 +6,8 @@
 use std::collections::BTreeSet;
 
 use keyhole_domain::{ServiceId, ServiceName, Version};
-use keyhole_evidence::rollout::PROGRESS_TIMEOUT;
 use keyhole_proto::v1;
+use keyhole_rollout::PROGRESS_TIMEOUT;
 use keyhole_state::plan::PlanError;
 use keyhole_state::plan::service_spec::{GrantArgs, ServiceArgs, UpdateArgs, check_on_rotate};
 use keyhole_state::plan::service_warnings::constraint_warnings;

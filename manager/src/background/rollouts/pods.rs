@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 use std::time::Duration;
 
 use keyhole_domain::TaskId;
-use keyhole_evidence::rollout::Replacement;
+use keyhole_rollout::Replacement;
 use keyhole_state::{Platform, RolloutProgress};
 use tokio::time::Instant;
 

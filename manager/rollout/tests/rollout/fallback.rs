@@ -1,7 +1,7 @@
 //! A service returns to its last working versions by itself, and only where that helps (guarantee G40).
 
 use keyhole_domain::{FailureAction, Timestamp, ValueKey, Version};
-use keyhole_evidence::rollout::{CanaryVerdict, ExitStatus};
+use keyhole_rollout::{CanaryVerdict, ExitStatus};
 use keyhole_state::problems::ProblemKind;
 use keyhole_state::{Command, Platform, Rejection, SourceStep};
 use proptest::prelude::*;

@@ -9,7 +9,7 @@
 use keyhole_state::{OwnerRef, Platform, ReplicaRef, Step};
 
 use super::{Occupant, Supervisor};
-use crate::rollout::{Health, Judge, Observation, Replica};
+use crate::{Health, Judge, Observation, Replica};
 
 pub(super) struct Pooled<'a>(pub(super) Judge<'a>);
 
@@ -103,7 +103,7 @@ impl Observation {
     }
 
     /// A pod whose owner has fewer pods than it wants, and a text that says so.
-    pub(in crate::rollout) fn shortage(&self) -> Option<(&Replica, String)> {
+    pub(crate) fn shortage(&self) -> Option<(&Replica, String)> {
         self.owners.iter().find_map(|(id, owner)| {
             let pod = self.pods_of(id).next()?;
             let count = self.pods_of(id).count() + owner.unobserved;

@@ -3,7 +3,7 @@
 use std::time::Duration;
 
 use keyhole_domain::{NodeId, Pod, Revision, TaskId, Timestamp, ValueKey, Version};
-use keyhole_evidence::rollout::{
+use keyhole_rollout::{
     Exit, ExitStatus, Health, Observation, Owner, Receipt, Replica, WorkerFailures,
 };
 use keyhole_state::{Command, OwnerRef, Platform, ReplicaRef};

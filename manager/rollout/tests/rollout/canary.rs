@@ -3,8 +3,8 @@
 use std::time::Duration;
 
 use keyhole_domain::{HoldKind, Timestamp, Version};
-use keyhole_evidence::rollout::{CanaryJudge, CanaryVerdict};
 use keyhole_evidence::{NodeReport, Process, Reader, SecretReport, TaskReads};
+use keyhole_rollout::{CanaryJudge, CanaryVerdict};
 use keyhole_state::{Platform, Scope};
 
 use crate::world::{Value, World, secret};

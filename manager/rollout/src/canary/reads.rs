@@ -2,8 +2,8 @@
 
 use keyhole_state::{Secret, Task};
 
-use crate::rollout::Judge;
-use crate::{Process, Reader, Reports};
+use crate::Judge;
+use keyhole_evidence::{Process, Reader, Reports};
 
 #[derive(Default)]
 pub(super) struct CanaryReads<'a> {

@@ -2,7 +2,7 @@
 //! chooses others.
 
 use keyhole_domain::Version;
-use keyhole_evidence::rollout::{CanaryVerdict, Health, Phase, WATCH_PERIOD};
+use keyhole_rollout::{CanaryVerdict, Health, Phase, WATCH_PERIOD};
 use keyhole_state::{Platform, Rollout};
 use proptest::prelude::*;
 use proptest::test_runner::RngSeed;

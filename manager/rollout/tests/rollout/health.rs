@@ -1,7 +1,7 @@
 //! What counts as evidence for a change, and against it.
 
 use keyhole_domain::{ValueKey, Version};
-use keyhole_evidence::rollout::{ExitStatus, Phase};
+use keyhole_rollout::{ExitStatus, Phase};
 use keyhole_state::Platform;
 use keyhole_state::problems::ProblemKind;
 

@@ -1,7 +1,7 @@
 //! Services that first run with a change long after it.
 
 use keyhole_domain::{ValueKey, Version};
-use keyhole_evidence::rollout::{ExitStatus, Phase};
+use keyhole_rollout::{ExitStatus, Phase};
 use keyhole_state::problems::ProblemKind;
 use keyhole_state::{Command, Platform, Rejection, RolloutProgress, RolloutUpdate};
 

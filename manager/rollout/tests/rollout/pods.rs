@@ -1,6 +1,6 @@
 //! Single steps of rollouts in Kubernetes. `tests/kubernetes/rollout.py` has the real controllers.
 
-use keyhole_evidence::rollout::{FailedRestart, Health, Observation, Owner, Report};
+use keyhole_rollout::{FailedRestart, Health, Observation, Owner, Report};
 use keyhole_state::{OwnerRef, Platform, ReplicaRef, Rollout, Scope};
 
 use crate::world::{Value, World};

@@ -1,7 +1,7 @@
 //! Signals and reloads as steps of a rollout.
 
 use keyhole_domain::Version;
-use keyhole_evidence::rollout::{ExitStatus, Phase, assess};
+use keyhole_rollout::{ExitStatus, Phase, assess};
 use keyhole_state::Platform;
 use keyhole_state::problems::ProblemKind;
 

@@ -14,7 +14,7 @@ mod steps;
 mod world;
 
 use keyhole_domain::Version;
-use keyhole_evidence::rollout::{ExitStatus, FailedRestart, Phase, ReplicaState};
+use keyhole_rollout::{ExitStatus, FailedRestart, Phase, ReplicaState};
 use keyhole_state::problems::ProblemKind;
 use keyhole_state::{Command, Platform};
 use proptest::prelude::*;

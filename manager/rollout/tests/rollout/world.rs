@@ -6,7 +6,7 @@ use keyhole_domain::{
     FailureAction, FileMode, Labels, NodeId, OnRotate, Revision, SecretId, ServiceId, TaskId,
     Timestamp, ValueKey, Version,
 };
-use keyhole_evidence::rollout::{
+use keyhole_rollout::{
     Exit, FailedRestart, Phase, Receipt, ReplicaState, Report, replica_statuses,
 };
 use keyhole_state::problems::{Problem, ProblemKind};

@@ -4,7 +4,7 @@ use keyhole_state::problems::{Problem, ProblemKind, Symptom};
 use keyhole_state::{Finding, FindingKind, Platform, RolloutChange, ServiceFailure};
 
 use super::{MAX_LISTED, NO_POD_RIGHTS, Report};
-use crate::rollout::{Assessment, Judge, Phase};
+use crate::{Assessment, Judge, Phase};
 
 impl Report<'_> {
     pub fn problems(&self) -> Vec<Problem> {

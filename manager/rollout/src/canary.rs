@@ -25,7 +25,7 @@ use self::CanaryVerdict::{Failed, Passed, Pending};
 use self::reads::CanaryReads;
 use super::step::{Transition, transition};
 use super::{GRACE_PERIOD, Judge, Phase, Replica, Report};
-use crate::{Process, Reader, Reports};
+use keyhole_evidence::{Process, Reader, Reports};
 
 #[derive(Debug, PartialEq, Eq)]
 pub enum CanaryVerdict {

@@ -14,7 +14,7 @@ use keyhole_state::{
 use super::{
     Assessment, Exit, ExitStatus, Health, Judge, Observation, Phase, Replacement, Replica, assess,
 };
-use crate::projects::{NO_CONTAINER, is_in_project};
+use keyhole_evidence::{NO_CONTAINER, is_in_project};
 
 const NO_POD_RIGHTS: &str = "the managers may not read or evict its pods, so pods restart in place, without regard to disruption budgets; upgrade the Helm chart";
 
