@@ -36,8 +36,8 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::mpsc::{self, RecvTimeoutError};
 use std::time::{Duration, Instant};
 
+use keyhole_audit::{Event, EventActor, Read, SecretVersionRef};
 use keyhole_domain::NodeId;
-use keyhole_evidence::audit::{Event, EventActor, Read, SecretVersionRef};
 use keyhole_state::{Actor, Envelope, State};
 use parking_lot::{Mutex, MutexGuard};
 

@@ -11,10 +11,8 @@ use std::cmp::Reverse;
 use std::collections::{BTreeMap, BTreeSet};
 
 use futures::future::join_all;
+use keyhole_audit::{Gap, MAX_CHANGES, TOO_MANY_CHANGES, end_of_day, matches_node, start_of_day};
 use keyhole_domain::min_level;
-use keyhole_evidence::audit::{
-    Gap, MAX_CHANGES, TOO_MANY_CHANGES, end_of_day, matches_node, start_of_day,
-};
 use keyhole_proto::v1::{self, AuditKind};
 use keyhole_state::{Pattern, Scope};
 use tonic::{Code, Status};

@@ -352,8 +352,7 @@ fn every_reference_in_the_code_resolves() {
 fn every_audit_action_is_documented() {
     let page = fs::read_to_string(root().join("docs/spec/audit-log.md")).unwrap();
     let (changes, _) = page.split_once("## Other events").unwrap();
-    let code =
-        fs::read_to_string(root().join("manager/evidence/src/audit/record/objects.rs")).unwrap();
+    let code = fs::read_to_string(root().join("manager/audit/src/record/objects.rs")).unwrap();
     let action = Regex::new(r#"=> "([a-z]+\.[a-z.-]+)""#).unwrap();
     assert!(action.is_match(&code));
     for found in action.captures_iter(&code) {

@@ -94,8 +94,8 @@ mod tests {
     use keyhole_state::{Command, Scope, ServiceRequest};
 
     use super::*;
-    use crate::testing::{apply, state_with_secret};
     use crate::{HeldVersion, Process};
+    use keyhole_state::fixture::{apply, state_with_secret};
 
     const CURRENT: Option<Version> = Some(Version::FIRST);
 

@@ -1,15 +1,14 @@
 //! Answers "who has this secret?" from the replicated state and the reports of nodes.
 //!
 //! [`holders`] lists everything that may have a version, each with a [`Reason`]. [`HolderCheck::effect`]
-//! says which reasons block which command. [`nodes_to_poll`] says which nodes to ask first. [`audit`] answers
-//! the same question for the past.
+//! says which reasons block which command. [`nodes_to_poll`] says which nodes to ask first.
+//! `keyhole_audit` answers the same question for the past.
 //!
 //! A template renders a secret, its *result*, from other secrets, its *inputs*. A *carrier* of a
 //! secret is any secret that may contain it: the secret itself, or a result rendered from it.
 //!
 //! Invariant: a missing report never removes a holder. This crate does no I/O.
 
-pub mod audit;
 mod caller;
 mod carrier;
 mod credential_users;
@@ -21,10 +20,7 @@ mod logins;
 mod projects;
 mod reports;
 mod routes;
-pub mod service_file;
 mod task_rows;
-#[cfg(test)]
-mod testing;
 
 pub use caller::{Effect, HolderCheck};
 pub use carrier::ContainingSecret;

@@ -13,8 +13,8 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
 use futures::future::join_all;
+use keyhole_audit::{Event, EventDraft};
 use keyhole_domain::{ClusterId, NodeId, SecretId, Timestamp, ValueKey, Version};
-use keyhole_evidence::audit::{Event, EventDraft};
 use keyhole_secmem::{Key32, SecretBytes};
 use keyhole_state::{
     Command, Envelope, Member, NewStoreKeys, RenewalReason, Restoration, Row, State, TokenRole,

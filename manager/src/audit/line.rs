@@ -2,10 +2,10 @@
 
 use std::num::NonZero;
 
-use keyhole_domain::Timestamp;
-use keyhole_evidence::audit::{
+use keyhole_audit::{
     CHANGE_START, EventActor, Read, SecretVersionRef, format_time, parse_time, truncate_chars,
 };
+use keyhole_domain::Timestamp;
 use keyhole_wire::chain::{ChainHead, hex, unhex};
 use serde::{Deserialize, Serialize};
 use sha2::{Digest, Sha256};

@@ -8,7 +8,7 @@ use std::io::{self, BufRead, BufReader, Read};
 use std::path::Path;
 
 use flate2::bufread::MultiGzDecoder;
-use keyhole_evidence::audit::CHANGE_START;
+use keyhole_audit::CHANGE_START;
 
 /// The longest chunk of a line that is read at once, in bytes. The audit log writes no line of this
 /// length.

@@ -7,7 +7,7 @@ use std::io;
 use std::ops::ControlFlow;
 use std::path::{Path, PathBuf};
 
-use keyhole_evidence::audit::{Decoder, Entry, Gap, LineKinds, Log, Missing};
+use keyhole_audit::{Decoder, Entry, Gap, LineKinds, Log, Missing};
 use keyhole_wire::chain::ChainedLine;
 
 use super::{files, next_line, open};

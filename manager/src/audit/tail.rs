@@ -5,7 +5,7 @@ use std::fs::File;
 use std::io::{self, BufRead, BufReader, Read, Seek, SeekFrom};
 use std::path::Path;
 
-use keyhole_evidence::audit::is_line_visible;
+use keyhole_audit::is_line_visible;
 use keyhole_proto::v1;
 use keyhole_state::Scope;
 

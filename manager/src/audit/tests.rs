@@ -3,7 +3,7 @@
 mod old_files;
 
 use super::*;
-use keyhole_evidence::audit::{ChangeKind, Facts, Format, Object};
+use keyhole_audit::{ChangeKind, Facts, Format, Object};
 use std::fs;
 use std::os::unix::fs::PermissionsExt;
 use std::os::unix::net::UnixDatagram;

@@ -3,7 +3,7 @@
 use std::io;
 use std::time::Duration;
 
-use keyhole_evidence::audit::{
+use keyhole_audit::{
     AccessRow, ChangeRow, DeliverySnapshot, ExposedRow, Gap, Missing, Query, QueryFilter,
     QueryResult, ReadRow, SecretNames,
 };

@@ -16,7 +16,7 @@ use super::types::{
 use crate::codec::row_from_bytes;
 use crate::store::{RowLoader, Store, StoreError, ignore_outcome};
 use futures::{Stream, TryStreamExt};
-use keyhole_evidence::audit::EventDraft;
+use keyhole_audit::EventDraft;
 use keyhole_secmem::trim_heap;
 use keyhole_state::{CommandEffects, RowKey, State};
 use openraft::alias::SnapshotOf;

@@ -6,8 +6,8 @@
 use super::digest::DigestHistory;
 use super::outcomes::ProposalOutcomes;
 use super::types::SnapshotMeta;
+use keyhole_audit::Event;
 use keyhole_domain::NodeId;
-use keyhole_evidence::audit::Event;
 use keyhole_state::{RowKey, State};
 use parking_lot::{Mutex, MutexGuard, RwLock, RwLockReadGuard};
 use std::collections::BTreeSet;

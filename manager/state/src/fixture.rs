@@ -1,9 +1,12 @@
 //! Sample data for tests and simulations: the first command of a cluster, and its managers. The
 //! keys are dummies that nobody can decrypt.
 
-use keyhole_domain::{ClusterId, NodeId};
+use keyhole_domain::{ClusterId, Labels, NodeId, SecretId, Timestamp};
 
-use crate::{InitCluster, KeySeal, Member, SealedKey, TokenRecord};
+use crate::{
+    Actor, Command, Envelope, InitCluster, KeySeal, Member, SealedKey, SealedValue, State,
+    TokenRecord,
+};
 
 /// A voting manager with this Raft id. The id can be at most 155, because 100 is added to it in a
 /// `u8`.
@@ -35,4 +38,27 @@ pub fn init_cluster() -> InitCluster {
         certificate_seconds: 86_400,
         member: member(1),
     }
+}
+
+/// A cluster at level 3 whose only secret is `db`.
+#[expect(clippy::unwrap_used, reason = "the name is valid")]
+pub fn state_with_secret() -> (State, SecretId) {
+    let mut state = State::default();
+    apply(&mut state, Command::Init(Box::new(init_cluster())));
+    apply(&mut state, Command::RaiseLevel { level: 3, members: [1].into() });
+    let id = SecretId::from_entropy([1; 16]);
+    let name = "db".parse().unwrap();
+    let value = SealedValue { epoch: 1, salt: [0; 32], ciphertext: vec![0; 17], expires_at: None };
+    apply(&mut state, Command::CreateSecret { id, name, labels: Labels::default(), value });
+    (state, id)
+}
+
+/// Applies a command as root.
+///
+/// # Panics
+/// If the state refuses it.
+#[expect(clippy::unwrap_used, reason = "a refusal fails the test")]
+pub fn apply(state: &mut State, command: Command) {
+    let actor = Actor::Local { uid: 0, gid: 0, pid: 1, login_uid: None };
+    state.apply(state.index() + 1, &Envelope { at: Timestamp(1), actor, via: 1, command }).unwrap();
 }

@@ -8,9 +8,7 @@ use std::sync::LazyLock;
 
 use age::pq::Identity;
 use age::secrecy::ExposeSecret;
-use keyhole_evidence::audit::{
-    DeliverySnapshot, Event, EventActor, Query, QueryFilter, SecretNames,
-};
+use keyhole_audit::{DeliverySnapshot, Event, EventActor, Query, QueryFilter, SecretNames};
 use keyhole_manager::audit::{
     AuditConfig, AuditFiles, AuditLog, ChainHead, MIN_FILE_BYTES, Verifier, VerifyReport, files,
     node_checkpoints, open,

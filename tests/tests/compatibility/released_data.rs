@@ -7,7 +7,7 @@ use std::path::{Path, PathBuf};
 use std::process::Command;
 use std::sync::Mutex;
 
-use keyhole_evidence::audit::{CHANGE_START, EventDraft};
+use keyhole_audit::{CHANGE_START, EventDraft};
 use keyhole_manager::codec::{decode_envelope, encode_row};
 use keyhole_manager::keys::Kek;
 use keyhole_manager::store::Store;

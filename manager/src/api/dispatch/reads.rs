@@ -5,8 +5,8 @@
 
 use std::collections::BTreeSet;
 
+use keyhole_audit::{Read, SecretRef, SecretVersionRef};
 use keyhole_domain::{NodeId, Timestamp, ValueKey, Version};
-use keyhole_evidence::audit::{Read, SecretRef, SecretVersionRef};
 use keyhole_proto::v1;
 use keyhole_state::{Command, LookupIntent, State};
 use tonic::Status;

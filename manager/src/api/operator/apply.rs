@@ -6,8 +6,8 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use futures::future::join_all;
+use keyhole_audit::SecretVersionRef;
 use keyhole_domain::{ImportedVersions, Labels, SecretId, SecretName, ValueKey, Version};
-use keyhole_evidence::audit::SecretVersionRef;
 use keyhole_proto::v1;
 use keyhole_render::variables::describe_lost;
 use keyhole_secmem::SecretBytes;

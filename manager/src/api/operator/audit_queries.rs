@@ -6,8 +6,8 @@ mod still_in_use;
 
 use std::collections::{BTreeMap, BTreeSet};
 
+use keyhole_audit::{Gap, current_access, matches_node, parse_uid};
 use keyhole_domain::{NodeId, SecretId, TaskId};
-use keyhole_evidence::audit::{Gap, current_access, matches_node, parse_uid};
 use keyhole_evidence::nodes_to_poll;
 use keyhole_proto::v1::{self, AuditKind};
 use keyhole_state::{LookupIntent, ScopedState};

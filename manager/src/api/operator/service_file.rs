@@ -2,8 +2,8 @@
 //!
 //! Invariant: the whole file is checked before anything is written, and all services change in one command.
 
+use keyhole_audit::service_file::{DiffKind, FileError, FilePlan, ServiceDiff, ServiceFile};
 use keyhole_domain::{SERVICE_FILE_LABEL, ServiceId};
-use keyhole_evidence::service_file::{DiffKind, FileError, FilePlan, ServiceDiff, ServiceFile};
 use keyhole_proto::v1;
 use keyhole_proto::v1::services_applied::{Fault, Item};
 use keyhole_state::Command;

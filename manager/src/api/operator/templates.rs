@@ -4,10 +4,10 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
+use keyhole_audit::SecretVersionRef;
 use keyhole_domain::{
     Labels, ParsedTemplate, Revision, SecretId, SecretName, ValueKey, Version, min_level,
 };
-use keyhole_evidence::audit::SecretVersionRef;
 use keyhole_proto::v1;
 use keyhole_secmem::SecretBytes;
 use keyhole_state::plan::labels::edit_labels;

@@ -1,4 +1,4 @@
-//! Random commands. The tests of `keyhole-evidence` use them, too.
+//! Random commands. The tests of `keyhole-audit` use them, too.
 
 use std::collections::BTreeMap;
 

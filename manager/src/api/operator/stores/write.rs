@@ -5,8 +5,8 @@
 
 use std::collections::BTreeSet;
 
+use keyhole_audit::SecretVersionRef;
 use keyhole_domain::SecretId;
-use keyhole_evidence::audit::SecretVersionRef;
 use keyhole_proto::v1;
 use keyhole_proto::v1::follow_store_reply::Refusal;
 use keyhole_proto::v1::follow_store_request::Write;

@@ -13,6 +13,7 @@ mod parts;
 mod query;
 mod record;
 mod scope;
+pub mod service_file;
 mod text;
 mod undo;
 mod value;

@@ -5,9 +5,9 @@ use std::io;
 use std::ops::ControlFlow;
 
 use super::{Log, Query, QueryResult};
-use crate::audit::decode::{Entry, LineKinds};
-use crate::audit::event::{Event, EventActor, Facts, Object};
-use crate::audit::gap::{Gap, Gaps, Missing};
+use crate::decode::{Entry, LineKinds};
+use crate::event::{Event, EventActor, Facts, Object};
+use crate::gap::{Gap, Gaps, Missing};
 
 /// The maximum number of rows in one result.
 pub const MAX_CHANGES: usize = 10_000;

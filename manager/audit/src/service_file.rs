@@ -5,7 +5,7 @@ use keyhole_state::plan::service_spec::ServiceArgs;
 use keyhole_state::plan::service_warnings::constraint_warnings;
 use keyhole_state::{LookupIntent, ScopedState, Service, ServiceChange, ServiceRequest};
 
-use crate::audit::{ChangeKind, service_changes};
+use crate::{ChangeKind, service_changes};
 
 #[derive(Debug, Clone, Default)]
 pub struct ServiceFile<'a> {
@@ -195,7 +195,7 @@ mod tests {
 
     use super::DiffKind::{Created, Removed, Unchanged, Updated};
     use super::*;
-    use crate::testing::{apply, state_with_secret};
+    use keyhole_state::fixture::{apply, state_with_secret};
 
     fn file<'a>(owner: &'a str, names: &[&'a str]) -> ServiceFile<'a> {
         let services = names.iter().map(|name| ServiceArgs {

@@ -6,8 +6,8 @@ use std::io;
 use keyhole_domain::LoginSubject;
 
 use super::Log;
-use crate::audit::decode::{Entry, LineKinds};
-use crate::audit::event::{EventActor, Object};
+use crate::decode::{Entry, LineKinds};
+use crate::event::{EventActor, Object};
 
 #[derive(Debug, Clone, Default)]
 pub(super) struct Person {

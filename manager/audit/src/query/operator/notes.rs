@@ -6,14 +6,14 @@ use std::time::{Duration, UNIX_EPOCH};
 use keyhole_state::{Role, Scope, Secret, State};
 
 use super::{Moment, OperatorHistory};
-use crate::audit::event::Rights;
-use crate::audit::query::access::access_path;
-use crate::audit::query::parse_uid;
-use crate::audit::record::operator_rights;
+use crate::event::Rights;
+use crate::query::access::access_path;
+use crate::query::parse_uid;
+use crate::record::operator_rights;
 
 impl OperatorHistory {
     /// One sentence for each risk that the rows do not show.
-    pub(in crate::audit::query) fn notes(&self, state: &State, viewer: &Scope) -> Vec<String> {
+    pub(in crate::query) fn notes(&self, state: &State, viewer: &Scope) -> Vec<String> {
         let name = &self.name;
         let mut notes: Vec<String> = self.describe_reach(state, viewer).into_iter().collect();
         if !self.is_active && !self.routes.is_empty() {

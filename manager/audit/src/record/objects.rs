@@ -9,8 +9,8 @@ use keyhole_state::{
 };
 
 use super::deliveries::Footprint;
-use crate::audit::event::{MachineRef, Object, Rights, ServiceRef, Token};
-use crate::audit::value::{SecretRef, SecretVersionRef};
+use crate::event::{MachineRef, Object, Rights, ServiceRef, Token};
+use crate::value::{SecretRef, SecretVersionRef};
 
 pub(super) fn action(command: &Command) -> Option<&'static str> {
     Some(match command {
@@ -396,7 +396,7 @@ fn operator(id: NodeId, stored: Option<&Operator>) -> Object {
     }
 }
 
-pub(in crate::audit) fn operator_rights(operator: &Operator) -> Rights {
+pub(crate) fn operator_rights(operator: &Operator) -> Rights {
     Rights {
         role: operator.role.to_string(),
         secrets: operator.scope.secrets().iter().map(ToString::to_string).collect(),

@@ -7,8 +7,8 @@ use std::collections::{BTreeMap, BTreeSet};
 use keyhole_domain::{NodeId, SecretId, ServiceId, Version};
 use keyhole_state::{Command, RenderedResult, Service, SourceStep, State, Task, TaskAdmission};
 
-use crate::audit::undo::{GrantChange, TaskCount, Undo};
-use crate::audit::value::SecretVersionRef;
+use crate::undo::{GrantChange, TaskCount, Undo};
+use crate::value::SecretVersionRef;
 
 /// The part of the state that one command may change.
 #[derive(Default)]
@@ -235,10 +235,7 @@ fn granted_value(state: &State, id: SecretId, pinned: Option<Version>) -> Option
 
 /// The values that some task of a service gets now. The version of a canary counts as pinned, and so
 /// does that of a fallback. The current version counts even then, because a replica may try it.
-pub(in crate::audit) fn granted_values(
-    state: &State,
-    service: &Service,
-) -> BTreeSet<SecretVersionRef> {
+pub(crate) fn granted_values(state: &State, service: &Service) -> BTreeSet<SecretVersionRef> {
     let mut values = BTreeSet::new();
     for grant in service.live_grants() {
         values.extend(granted_value(state, grant.secret, grant.pinned));
@@ -257,7 +254,7 @@ pub(in crate::audit) fn granted_values(
 }
 
 /// How many of these tasks have files, for each node and service.
-pub(in crate::audit) fn count_tasks<'a>(
+pub(crate) fn count_tasks<'a>(
     state: &State,
     tasks: impl IntoIterator<Item = &'a Task>,
 ) -> BTreeMap<(NodeId, ServiceId), TaskCount> {

@@ -8,11 +8,11 @@ mod commands;
 use std::collections::BTreeSet;
 use std::ops::ControlFlow;
 
-use keyhole_domain::NodeId;
-use keyhole_evidence::audit::{
+use keyhole_audit::{
     Decoder, DeliverySnapshot, Entry, EventActor, EventDraft, LineKinds, Log, Missing, Query,
     QueryFilter,
 };
+use keyhole_domain::NodeId;
 use keyhole_state::*;
 use proptest::prelude::*;
 

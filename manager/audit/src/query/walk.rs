@@ -11,10 +11,10 @@ use std::fmt;
 use keyhole_state::State;
 
 use super::{QueryFilter, matches_node};
-use crate::audit::event::Route;
-use crate::audit::record::{count_tasks, granted_values};
-use crate::audit::undo::{TaskCount, Undo};
-use crate::audit::value::{SecretRef, SecretVersionRef};
+use crate::event::Route;
+use crate::record::{count_tasks, granted_values};
+use crate::undo::{TaskCount, Undo};
+use crate::value::{SecretRef, SecretVersionRef};
 
 /// Why somebody may know a version.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]

@@ -9,10 +9,10 @@ use keyhole_state::{Scope, State};
 use super::operator::OperatorHistory;
 use super::walk::{Cause, DeliverySnapshot, Finding, Findings, Subject, Walk};
 use super::{Log, Query, QueryResult};
-use crate::audit::decode::{Entry, LineKinds};
-use crate::audit::event::{Event, EventActor};
-use crate::audit::gap::{Gap, Gaps, Missing};
-use crate::audit::undo::Undo;
+use crate::decode::{Entry, LineKinds};
+use crate::event::{Event, EventActor};
+use crate::gap::{Gap, Gaps, Missing};
+use crate::undo::Undo;
 
 /// What the audit log records about a party. [`Exposure::rows`] joins it with the state.
 #[derive(Debug)]

@@ -10,8 +10,8 @@ use keyhole_state::{
     Outcome, RowKey, ServiceChange, ServiceRequest, State,
 };
 
-use crate::audit::event::{Change, ChangeKind, Grant, ServiceRef};
-use crate::audit::value::SecretRef;
+use crate::event::{Change, ChangeKind, Grant, ServiceRef};
+use crate::value::SecretRef;
 
 /// The changes of one command, and the secrets that they mention.
 #[derive(Debug, Default)]

@@ -8,9 +8,9 @@ use keyhole_state::{ContainedInput, Node, Role, Scope, Secret, Service, State};
 
 use super::walk::{DeliverySnapshot, Subject};
 use super::{Log, Query, QueryResult};
-use crate::audit::event::{ChangeKind, Event, Object};
-use crate::audit::gap::{Gap, Gaps};
-use crate::{Effect, Holder, HolderCheck, Reason};
+use crate::event::{ChangeKind, Event, Object};
+use crate::gap::{Gap, Gaps};
+use keyhole_evidence::{Effect, Holder, HolderCheck, Reason};
 
 /// A party with current or former access to a secret.
 #[derive(Debug, PartialEq, Eq, PartialOrd, Ord)]

@@ -14,10 +14,10 @@ use keyhole_state::{Secret, State};
 
 use super::walk::{Cause, Finding, Findings, Subject};
 use super::{Log, Query, matches_node, parse_uid};
-use crate::audit::decode::{Entry, LineKinds};
-use crate::audit::event::{Event, EventActor, Object, Rights, Route, Token};
-use crate::audit::gap::{Gap, Gaps, Missing};
-use crate::audit::value::{SecretRef, SecretVersionRef};
+use crate::decode::{Entry, LineKinds};
+use crate::event::{Event, EventActor, Object, Rights, Route, Token};
+use crate::gap::{Gap, Gaps, Missing};
+use crate::value::{SecretRef, SecretVersionRef};
 
 const UNKNOWN_ROUTES: &str = "did not record which services were affected by a template or setting that this operator \
      changed before cluster level 3";

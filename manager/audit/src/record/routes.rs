@@ -7,7 +7,7 @@ use std::collections::BTreeSet;
 
 use keyhole_state::{CommandEffects, RowKey, State, UnconstrainedPolicy};
 
-use crate::audit::event::{Event, Route};
+use crate::event::{Event, Route};
 
 /// Returns the routes that a command has changed. `state` has applied the command. `policy` is from
 /// before it.

@@ -6,10 +6,10 @@ use std::io;
 use keyhole_state::State;
 
 use super::{Log, Query, QueryResult, matches_node};
-use crate::audit::decode::{Entry, LineKinds, Read};
-use crate::audit::event::{Event, Object};
-use crate::audit::gap::{Gap, Gaps, Missing};
-use crate::audit::value::SecretVersionRef;
+use crate::decode::{Entry, LineKinds, Read};
+use crate::event::{Event, Object};
+use crate::gap::{Gap, Gaps, Missing};
+use crate::value::SecretVersionRef;
 
 const MAX_ROWS: usize = 50_000;
 const DAY_NANOS: u64 = 86_400 * 1_000_000_000;
