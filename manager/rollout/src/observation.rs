@@ -1,6 +1,7 @@
 //! What nodes and platforms report about one service. All times use the manager's clock.
 
 use std::collections::{BTreeMap, BTreeSet};
+use std::fmt;
 use std::time::Duration;
 
 use keyhole_domain::{NodeId, Revision, TaskId, Timestamp, ValueKey};
@@ -93,7 +94,7 @@ impl Observation {
     }
 
     /// Why a pod can get no successor, and what to do.
-    pub(super) fn creation_error(&self, pod: &ReplicaRef) -> Option<String> {
+    pub(crate) fn creation_error(&self, pod: &ReplicaRef) -> Option<String> {
         let (id, owner) = self.owner(pod)?;
         let error = owner.creation_error.as_ref()?;
         let advice = if error.contains("exceeded quota") { "; raise that quota" } else { "" };
@@ -104,15 +105,24 @@ impl Observation {
         self.owners.get_key_value(pod.owner.as_deref()?)
     }
 
-    pub(super) fn running_in(&self, slot: &ReplicaRef) -> Option<&Replica> {
+    pub(crate) fn running_in(&self, slot: &ReplicaRef) -> Option<&Replica> {
         self.replicas.iter().find(|replica| replica.id.is_same_slot(slot))
     }
 
-    pub(super) fn last_exit(&self, slot: &ReplicaRef) -> Option<&Exit> {
+    pub(crate) fn last_exit(&self, slot: &ReplicaRef) -> Option<&Exit> {
         self.exits.iter().filter(|exit| exit.id.is_same_slot(slot)).max_by_key(|exit| exit.at)
     }
 
-    pub(super) fn failed_restart(&self, run: &ReplicaRef) -> Option<&FailedRestart> {
+    /// The last exit in the slot of `run`, unless it is that of `run` itself.
+    pub(crate) fn later_exit(&self, run: &ReplicaRef) -> Option<&Exit> {
+        self.last_exit(run).filter(|exit| exit.id.run != run.run)
+    }
+
+    pub(crate) fn pods_of<'a>(&'a self, owner: &OwnerRef) -> impl Iterator<Item = &'a Replica> {
+        self.replicas.iter().filter(move |pod| pod.id.owner.as_deref() == Some(owner))
+    }
+
+    pub(crate) fn failed_restart(&self, run: &ReplicaRef) -> Option<&FailedRestart> {
         self.failed_restarts.iter().find(|failed| failed.task == run.task && failed.run == run.run)
     }
 
@@ -161,6 +171,11 @@ impl Receipt {
     pub fn began_before(self, change: &RolloutChange) -> bool {
         self.first < change.revision
     }
+
+    /// Whether the run has received this change while it was running.
+    pub(crate) fn came_in_place(self, change: &RolloutChange) -> bool {
+        self.began_before(change) && self.includes(change)
+    }
 }
 
 /// A running replica.
@@ -192,6 +207,22 @@ pub struct Replica {
     pub worker_failures: Vec<WorkerFailures>,
 }
 
+impl Replica {
+    pub(crate) fn runs_with_change(&self) -> bool {
+        self.has_read && !self.is_outdated
+    }
+
+    /// How long it has had its present health.
+    pub(crate) fn health_age(&self) -> Duration {
+        self.observed_at.since(self.health_since)
+    }
+
+    /// How long it has had both its present health and its newest version.
+    pub(crate) fn unchanged_for(&self) -> Duration {
+        self.observed_at.since(self.health_since.max(self.receipt.at))
+    }
+}
+
 /// Processes below a main process that have failed in a row, each soon after a read.
 #[derive(Debug, Clone)]
 pub struct WorkerFailures {
@@ -218,7 +249,7 @@ pub enum ExitStatus {
 }
 
 impl ExitStatus {
-    pub(super) fn signal(self) -> Option<i32> {
+    pub(crate) fn signal(self) -> Option<i32> {
         match self {
             Self::Signal(signal) => Some(signal),
             Self::Code(code) if code > SIGNAL_CODE_BASE => Some(code - SIGNAL_CODE_BASE),
@@ -227,13 +258,26 @@ impl ExitStatus {
         }
     }
 
-    pub(super) fn is_error(self) -> bool {
+    pub(crate) fn is_error(self) -> bool {
         match self {
             Self::Code(0) | Self::Stopped | Self::Unknown => false,
             Self::Killed | Self::OutOfMemory => true,
             Self::Code(_) | Self::Signal(_) => {
                 self.signal().is_none_or(|signal| !STOP_SIGNALS.contains(&signal))
             }
+        }
+    }
+}
+
+impl fmt::Display for ExitStatus {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        match self {
+            Self::Code(code) => write!(f, "exit code {code}"),
+            Self::Signal(signal) => write!(f, "signal {signal}"),
+            Self::Killed => f.write_str("signal 9"),
+            Self::OutOfMemory => f.write_str("out of memory"),
+            Self::Stopped => f.write_str("stopped"),
+            Self::Unknown => f.write_str("exit code unknown"),
         }
     }
 }
@@ -259,7 +303,12 @@ pub struct Exit {
 }
 
 impl Exit {
-    pub(super) fn has_completed(&self) -> bool {
+    /// A unit whose probe fails may exit with 0. Only its restart policy tells that from a success.
+    pub(crate) fn is_failure(&self) -> bool {
+        self.status.is_error() || (self.is_restarted && self.status != ExitStatus::Stopped)
+    }
+
+    pub(crate) fn has_completed(&self) -> bool {
         self.status == ExitStatus::Code(0) && !self.is_restarted
     }
 }

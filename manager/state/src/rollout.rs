@@ -299,6 +299,11 @@ impl Rollout {
 }
 
 impl Step {
+    /// Whether the rollout has had another change since this step was ordered.
+    pub fn is_for_earlier_change(&self, rollout: &Rollout) -> bool {
+        self.change != rollout.change.revision.index
+    }
+
     /// Whether the leader asks Kubernetes to replace the pod. Nodes carry out all other steps.
     pub fn is_eviction(&self) -> bool {
         self.replica.platform == Platform::Pod
@@ -343,9 +348,14 @@ impl std::fmt::Display for OwnerRef {
 }
 
 impl ReplicaRef {
+    /// Its place, which is the same for all runs of one unit, container or pod.
+    pub fn slot(&self) -> (NodeId, &str) {
+        (self.node, &self.name)
+    }
+
     /// Whether both are runs of one unit, container or pod.
     pub fn is_same_slot(&self, other: &Self) -> bool {
-        self.node == other.node && self.name == other.name
+        self.slot() == other.slot()
     }
 
     /// Whether `other` is still this run, rather than a successor. A pod that is to be evicted stays

@@ -4,12 +4,12 @@ use std::time::Duration;
 
 use keyhole_domain::{HoldKind, Timestamp, Version};
 use keyhole_evidence::{NodeReport, Process, Reader, SecretReport, TaskReads};
-use keyhole_rollout::{CanaryJudge, CanaryVerdict};
-use keyhole_state::{Platform, Scope};
+use keyhole_rollout::{CanaryJudge, CanaryRequest, CanaryVerdict};
+use keyhole_state::Platform;
 
 use crate::world::{Value, World, secret};
 
-fn process(version: Version) -> Process {
+pub(crate) fn process(version: Version) -> Process {
     Process {
         pid: Some(7),
         program: "app".to_owned(),
@@ -39,14 +39,14 @@ pub(crate) fn judge(
     let answer = SecretReport { tasks: [(canary.id.task, reads)].into(), ..Default::default() };
     let node = NodeReport { answers: [(secret(), answer)].into(), ..Default::default() };
     let reports = if canary.is_offline { [].into() } else { [(canary.id.node, node)].into() };
-    let scope = Scope::ALL;
     world.report(|report| {
         let judge = CanaryJudge {
-            viewer: world.state.scoped_to(&scope),
             rollouts: &[report],
-            soak_time: Duration::from_secs(soak_seconds),
-            waited: world.now.since(stored.versions.get(version).unwrap().created_at),
-            has_check: false,
+            request: CanaryRequest {
+                soak_time: Duration::from_secs(soak_seconds),
+                waited: world.now.since(stored.versions.get(version).unwrap().created_at),
+                has_check: false,
+            },
         };
         judge.verdict(&[(stored, reports)])
     })

@@ -8,6 +8,7 @@ mod first_run;
 mod fleet;
 mod health;
 mod notifications;
+mod old_judge;
 mod pods;
 mod properties;
 mod steps;

@@ -1,6 +1,7 @@
 //! The states of a step, and the difference between waiting and failing.
 
-use keyhole_rollout::{Event, ExitStatus, Phase, Transition, transition};
+use keyhole_rollout::old::{Event, Transition, transition};
+use keyhole_rollout::{ExitStatus, Phase};
 use keyhole_state::problems::{ProblemKind, Symptom};
 use keyhole_state::{Command, Finding, FindingKind, Platform, RolloutUpdate, StepState};
 

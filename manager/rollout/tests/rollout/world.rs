@@ -6,9 +6,7 @@ use keyhole_domain::{
     FailureAction, FileMode, Labels, NodeId, OnRotate, Revision, SecretId, ServiceId, TaskId,
     Timestamp, ValueKey, Version,
 };
-use keyhole_rollout::{
-    Exit, FailedRestart, Phase, Receipt, ReplicaState, Report, replica_statuses,
-};
+use keyhole_rollout::{Exit, FailedRestart, Phase, Receipt, ReplicaState, Report};
 use keyhole_state::problems::{Problem, ProblemKind};
 use keyhole_state::*;
 
@@ -323,9 +321,7 @@ impl World {
 
     /// The state of each app, as the web UI shows it during a rollout.
     pub(crate) fn replica_states(&self) -> Vec<ReplicaState> {
-        let rollout = &self.state.rollouts()[&service()];
-        let service = &self.state.services()[&service()];
-        let mut statuses = replica_statuses(&self.state, service, rollout, &self.observe());
+        let mut statuses = self.report(|report| report.replica_statuses()).unwrap();
         statuses.sort_by_key(|status| status.id.node);
         statuses.into_iter().map(|status| status.state).collect()
     }
@@ -354,6 +350,11 @@ impl World {
             }
             if self.rollout().is_some_and(|rollout| rollout.progress.is_dormant) {
                 continue;
+            }
+            if let Some(rollout) = self.rollout() {
+                let mut rollout = rollout.clone();
+                rollout.change.is_urgent |= self.is_urgent();
+                crate::old_judge::compare(&self.state, &rollout, &self.observe());
             }
             let Some(assessment) = self.report(|report| report.assessment) else { continue };
             let expected = self.state.rollouts()[&service()].index;

@@ -6,7 +6,7 @@ use std::time::Duration;
 use keyhole_domain::{NodeId, OnRotate, ReadPattern, SecretId, TaskId};
 use keyhole_evidence::nodes_to_poll;
 use keyhole_proto::v1;
-use keyhole_rollout::{CanaryJudge, CanaryVerdict, Report};
+use keyhole_rollout::{CanaryJudge, CanaryRequest, CanaryVerdict, Report};
 use keyhole_state::plan::canary::{
     TaskActivity, candidates, check_mismatches, find_tasks, read_pattern, uncovered_services,
 };
@@ -115,11 +115,12 @@ pub(super) fn verdict(
             Some(Report::new(viewer, viewer.service(rollout.service)?, rollout, observation))
         });
     let judge = CanaryJudge {
-        viewer,
         rollouts: &Vec::from_iter(rollouts),
-        soak_time: Duration::from_millis(question.soak_millis),
-        waited: Duration::from_millis(question.waited_millis),
-        has_check: question.has_check,
+        request: CanaryRequest {
+            soak_time: Duration::from_millis(question.soak_millis),
+            waited: Duration::from_millis(question.waited_millis),
+            has_check: question.has_check,
+        },
     };
     let secrets = reads
         .iter()

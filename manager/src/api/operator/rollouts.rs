@@ -9,7 +9,7 @@ use std::time::Duration;
 
 use keyhole_domain::{SecretId, ServiceId};
 use keyhole_proto::v1::{self, replica_info, rollout_info};
-use keyhole_rollout::{Phase, ReplicaState, Report, replica_statuses};
+use keyhole_rollout::{Phase, ReplicaState, Report};
 use keyhole_state::problems::Problem;
 use keyhole_state::{FindingKind, LookupIntent, Rollout, Scope, ScopedState, State};
 use tonic::Status;
@@ -251,7 +251,7 @@ fn info_with_replicas(
     let ObservedRollout { rollout, observation, .. } = observed;
     let state = scoped.state;
     let Some(service) = scoped.service(rollout.service) else { return Some(info) };
-    for status in replica_statuses(state, service, rollout, observation) {
+    for status in Report::new(scoped, service, rollout, observation).replica_statuses() {
         let Some(node) = state.nodes().get(&status.id.node) else { continue };
         info.replicas.push(v1::ReplicaInfo {
             task: status.id.task.to_string(),

@@ -7,7 +7,7 @@ use keyhole_domain::{OnRotate, rollback_command};
 use keyhole_state::{Finding, FindingKind, Platform, ReplicaRef, RolloutChange};
 
 use super::{Report, explain_downtime};
-use crate::{Judge, Phase, Replacement};
+use crate::old::{Judge, Phase, Replacement};
 
 impl Report<'_> {
     /// What to do if the latest change does not work, with one command in each line.

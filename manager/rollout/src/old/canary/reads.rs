@@ -2,7 +2,7 @@
 
 use keyhole_state::{Secret, Task};
 
-use crate::Judge;
+use crate::old::Judge;
 use keyhole_evidence::{Process, Reader, Reports};
 
 #[derive(Default)]

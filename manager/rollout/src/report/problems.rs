@@ -3,16 +3,18 @@
 use keyhole_state::problems::{Problem, ProblemKind, Symptom};
 use keyhole_state::{Finding, FindingKind, Platform, RolloutChange, ServiceFailure};
 
+use super::advice::Remedy;
 use super::{MAX_LISTED, NO_POD_RIGHTS, Report};
-use crate::{Assessment, Judge, Phase};
+use crate::decisions::{Assessment, Phase, refused_notification};
+use crate::facts::Facts;
 
 impl Report<'_> {
     pub fn problems(&self) -> Vec<Problem> {
         let Assessment { progress, phase, pending, .. } = &self.assessment;
         // The fallback has a line of its own, which wakes nobody.
-        let is_healed = self.judge.rollout.change.is_fallback
+        let is_healed = self.facts.rollout.change.is_fallback
             && *phase == Phase::Healthy
-            && self.judge.down_replicas(progress).is_empty();
+            && self.down_replicas().is_empty();
         let failure = if is_healed { None } else { progress.failure.as_ref() };
         let mut problems = Vec::from_iter(failure.map(|failure| self.failure_problem(failure)));
         let has_steps = !progress.steps.is_empty();
@@ -28,55 +30,40 @@ impl Report<'_> {
             }
             _ => {}
         }
-        let skipped = self.skipped_replicas().into_iter();
-        problems
-            .extend(skipped.map(|(text, command)| self.line(ProblemKind::Restart, text, command)));
+        for (text, command) in self.skipped_replicas() {
+            problems.push(self.line(ProblemKind::Restart, text, command));
+        }
         problems
     }
 
     fn failure_problem(&self, failure: &ServiceFailure) -> Problem {
         let ServiceFailure { change, finding, .. } = failure;
-        let names: Vec<String> =
-            self.secrets(change).map(|(secret, _)| secret.name.to_string()).collect();
+        let names = self.secret_names(change);
         let changed = match &names[..] {
-            [] => "a secret".to_owned(),
-            [first, ..] if names.len() > 5 => format!("{first} and {} more", names.len() - 1),
-            _ => names.join(", "),
+            [] => "a secret changed".to_owned(),
+            [first, ..] if names.len() > 5 => {
+                format!("{first} and {} more changed", names.len() - 1)
+            }
+            _ => format!("{} changed", names.join(", ")),
         };
-        let latest = &self.judge.rollout.change;
+        let latest = &self.facts.rollout.change;
         let is_replaced = latest.revision != change.revision
             && change.secrets.iter().all(|old| latest.secrets.iter().any(|new| new.id == old.id));
         let (purpose, command) = if is_replaced && finding.kind != FindingKind::UnhandledSignal {
-            let dismiss_command = self.dismiss_command();
-            let condition = match finding.kind {
-                FindingKind::FirstRunFailed => "you run it again and it succeeds",
-                _ if matches!(&self.assessment.phase, Phase::Waiting(step) | Phase::Late(step) if step.kind == FindingKind::Missing && step.replica.platform == Platform::Process) => {
-                    "you have started it again, and its tasks have been healthy for a minute"
-                }
-                _ => "its tasks have been healthy for a minute",
-            };
-            (
-                format!("this clears when {condition}, or with '{dismiss_command}'"),
-                self.ps_command(),
-            )
+            let dismiss = self.service_command("update --force");
+            let condition = self.recovery_condition(finding);
+            (format!("this clears when {condition}, or with '{dismiss}'"), self.ps_command())
         } else {
             let (purpose, command) = self.remedy(change, finding);
             (purpose.to_owned(), command)
         };
-        let event = if finding.follows_late_open {
-            "a refused open".to_owned()
-        } else {
-            format!("{changed} changed")
-        };
+        let event = if finding.follows_late_open { "a refused open" } else { &changed };
         let effect = format!("after {event}, {}", self.describe_failure(finding));
-        let service = self.judge.service;
+        let service = self.facts.service;
         let mut explains = self.symptoms(change);
         explains.push(Symptom::Unsettled(service.id));
-        let kind = if finding.kind == FindingKind::FirstRunFailed {
-            ProblemKind::JobFailed
-        } else {
-            ProblemKind::TasksFailing
-        };
+        let is_job = finding.kind == FindingKind::FirstRunFailed;
+        let kind = if is_job { ProblemKind::JobFailed } else { ProblemKind::TasksFailing };
         Problem {
             at: change.at,
             names,
@@ -86,8 +73,21 @@ impl Report<'_> {
         }
     }
 
+    fn recovery_condition(&self, failure: &Finding) -> &'static str {
+        match &self.assessment.phase {
+            _ if failure.kind == FindingKind::FirstRunFailed => "you run it again and it succeeds",
+            Phase::Waiting(Finding { kind: FindingKind::Missing, replica, .. })
+            | Phase::Late(Finding { kind: FindingKind::Missing, replica, .. })
+                if replica.platform == Platform::Process =>
+            {
+                "you have started it again, and its tasks have been healthy for a minute"
+            }
+            _ => "its tasks have been healthy for a minute",
+        }
+    }
+
     fn pause_problem(&self, cause: &Finding) -> Problem {
-        let mut problem = self.stalled_problem(self.remedy(&self.judge.rollout.change, cause));
+        let mut problem = self.stalled_problem(self.remedy(&self.facts.rollout.change, cause));
         // Below the line of its failure, a pause need not repeat the cause.
         let failure = self.assessment.progress.failure.as_ref();
         if failure.is_some_and(|failure| failure.finding.replica == cause.replica) {
@@ -96,22 +96,22 @@ impl Report<'_> {
         problem
     }
 
-    fn stalled_problem(&self, (purpose, command): (&str, String)) -> Problem {
+    fn stalled_problem(&self, (purpose, command): Remedy) -> Problem {
         let summary = self.summary().unwrap_or_default();
         let problem = self.line(ProblemKind::Restart, format!("{summary}; {purpose}"), command);
         Problem { effect: Some(summary), ..problem }
     }
 
     fn progress_problem(&self) -> Problem {
-        let command = match self.secrets(&self.judge.rollout.change).next() {
-            Some((secret, _)) => format!("keyhole secret status --wait=read {}", secret.name),
+        let command = match self.secret_names(&self.facts.rollout.change).first() {
+            Some(secret) => format!("keyhole secret status --wait=read {secret}"),
             None => self.ps_command(),
         };
         let summary = self.summary().unwrap_or_default();
         let is_progress = self.is_progressing();
         let text = if is_progress { format!("in progress: {summary}") } else { summary };
         // Each step also delivers what earlier changes have not yet delivered.
-        let Judge { state, service, rollout, .. } = self.judge;
+        let Facts { state, service, rollout, .. } = self.facts;
         let secrets = rollout.secrets.iter().flat_map(|id| state.secret_and_inputs(*id));
         Problem {
             is_progress,
@@ -123,41 +123,35 @@ impl Report<'_> {
 
     /// A text and a command for each reason why replicas do not get the change in the usual way.
     fn skipped_replicas(&self) -> Vec<(String, String)> {
-        let judge = self.judge;
-        let one_shots = judge.outdated_one_shots().take(MAX_LISTED);
-        let mut lines: Vec<_> = one_shots.map(|exit| self.explain_one_shot(exit)).collect();
-        if let Some(refused) = judge.refused_notification() {
-            let (purpose, command) = self.remedy(&judge.rollout.change, &refused);
+        let one_shots = self.facts.outdated_one_shots.iter().take(MAX_LISTED);
+        let mut lines: Vec<_> = one_shots.map(|unit| self.explain_one_shot(unit)).collect();
+        if let Some(refused) = refused_notification(&self.facts) {
+            let (purpose, command) = self.remedy(&self.facts.rollout.change, &refused);
             lines.push((format!("{}; {purpose}", self.describe(&refused)), command));
-        } else if let Some(replica) =
-            self.left_out().find(|replica| replica.id.platform != Platform::Job)
-        {
+        } else if let Some(replica) = self.left_out().find(|replica| !replica.is_job) {
             lines.push((self.explain_not_restarted(replica), self.ps_command()));
         }
-        if judge.observed.is_without_pod_rights && judge.service.spec.restarts() {
+        if self.facts.is_without_pod_rights && self.facts.service.spec.restarts() {
             lines.push((NO_POD_RIGHTS.to_owned(), self.ps_command()));
         }
         lines
     }
 
     fn line(&self, kind: ProblemKind, text: String, command: String) -> Problem {
-        let change = &self.judge.rollout.change;
+        let change = &self.facts.rollout.change;
         Problem {
             at: change.at,
-            names: self.secrets(change).map(|(secret, _)| secret.name.to_string()).collect(),
+            names: self.secret_names(change),
             explains: self.symptoms(change),
-            ..Problem::new(kind, self.judge.service.name.as_str(), text, command)
+            ..Problem::new(kind, self.facts.service.name.as_str(), text, command)
         }
     }
 
     /// What else `status` reports while a change has not reached all tasks.
     fn symptoms(&self, change: &RolloutChange) -> Vec<Symptom> {
-        let Judge { state, service, .. } = self.judge;
+        let Facts { state, service, .. } = self.facts;
         let secrets = change.secrets.iter().flat_map(|changed| state.secret_and_inputs(changed.id));
-        secrets
-            .flat_map(|secret| {
-                [Symptom::Outdated(service.id, secret.id), Symptom::Unrevoked(secret.id)]
-            })
-            .collect()
+        let ids = secrets.map(|secret| secret.id);
+        ids.flat_map(|id| [Symptom::Outdated(service.id, id), Symptom::Unrevoked(id)]).collect()
     }
 }

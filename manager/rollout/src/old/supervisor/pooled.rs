@@ -6,10 +6,10 @@
 //!
 //! Invariant: a pod that is gone needs a successor, unless its owner has all the pods that it wants.
 
-use keyhole_state::{OwnerRef, Platform, ReplicaRef, Step};
+use keyhole_state::{Platform, ReplicaRef, Step};
 
 use super::{Occupant, Supervisor};
-use crate::{Health, Judge, Observation, Replica};
+use crate::old::{Health, Judge, Observation, Replica};
 
 pub(super) struct Pooled<'a>(pub(super) Judge<'a>);
 
@@ -98,12 +98,8 @@ impl<'a> Pooled<'a> {
 }
 
 impl Observation {
-    fn pods_of<'a>(&'a self, owner: &OwnerRef) -> impl Iterator<Item = &'a Replica> {
-        self.replicas.iter().filter(move |pod| pod.id.owner.as_deref() == Some(owner))
-    }
-
     /// A pod whose owner has fewer pods than it wants, and a text that says so.
-    pub(crate) fn shortage(&self) -> Option<(&Replica, String)> {
+    pub(in crate::old) fn shortage(&self) -> Option<(&Replica, String)> {
         self.owners.iter().find_map(|(id, owner)| {
             let pod = self.pods_of(id).next()?;
             let count = self.pods_of(id).count() + owner.unobserved;

@@ -11,10 +11,7 @@ use keyhole_state::{
 };
 
 use super::blame::{Fault, REPEATED_EXITS};
-use super::{
-    Exit, ExitStatus, GRACE_PERIOD, Health, Judge, Phase, RECOVERY_PERIOD, Replica, WATCH_PERIOD,
-    finding,
-};
+use super::{GRACE_PERIOD, Health, Judge, Phase, RECOVERY_PERIOD, Replica, WATCH_PERIOD, finding};
 
 /// The time for the first attempt to become healthy. Each further one has twice as long.
 const FIRST_ATTEMPT_TIMEOUT: Duration = Duration::from_secs(30);
@@ -191,13 +188,6 @@ impl<'a> Judge<'a> {
         let unhealthy = finding(&attempt.replica, FindingKind::Unhealthy, None);
         (waited.saturating_sub(judge.monitor) > timeout)
             .then_some((FallbackDecision::AttemptFailed, unhealthy))
-    }
-}
-
-impl Exit {
-    /// A unit whose probe fails may exit with 0. Only its restart policy tells that from a success.
-    pub(super) fn is_failure(&self) -> bool {
-        self.status.is_error() || (self.is_restarted && self.status != ExitStatus::Stopped)
     }
 }
 

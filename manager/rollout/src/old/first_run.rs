@@ -12,12 +12,6 @@ use super::{Exit, ExitStatus, Judge, Replica};
 /// Recording a first run costs a write to Raft. In a series of rotations, only the last needs it.
 const RECORDING_DELAY: Duration = Duration::from_secs(60);
 
-impl Replica {
-    pub(super) fn runs_with_change(&self) -> bool {
-        self.has_read && !self.is_outdated
-    }
-}
-
 impl<'a> Judge<'a> {
     /// Records the service's first run with the change, from which the watch period counts.
     pub(super) fn track_first_run(self, progress: &mut RolloutProgress) {

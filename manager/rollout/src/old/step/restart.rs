@@ -5,8 +5,8 @@ use std::time::Duration;
 use keyhole_state::{FindingKind, Platform, Step};
 
 use super::Event;
-use crate::supervisor::Occupant;
-use crate::{ExitStatus, Health, Judge, Replica, finding};
+use crate::old::supervisor::Occupant;
+use crate::old::{ExitStatus, Health, Judge, Replica, finding};
 
 impl Judge<'_> {
     pub(super) fn restart_event(self, step: &Step, occupant: Occupant<'_>) -> Event {

@@ -3,17 +3,13 @@
 mod advice;
 mod problems;
 
-use std::fmt;
-
 use keyhole_domain::{NodeId, Version, shell_quote};
 use keyhole_state::{
     Finding, FindingKind, OwnerRef, Platform, ReplicaRef, Rollout, RolloutChange, ScopedState,
     Secret, Service, Task,
 };
 
-use super::{
-    Assessment, Exit, ExitStatus, Health, Judge, Observation, Phase, Replacement, Replica, assess,
-};
+use super::{Assessment, Exit, Health, Judge, Observation, Phase, Replacement, Replica, assess};
 use keyhole_evidence::{NO_CONTAINER, is_in_project};
 
 const NO_POD_RIGHTS: &str = "the managers may not read or evict its pods, so pods restart in place, without regard to disruption budgets; upgrade the Helm chart";
@@ -26,19 +22,6 @@ pub struct Report<'a> {
     viewer: ScopedState<'a>,
     pub(super) judge: Judge<'a>,
     pub assessment: Assessment,
-}
-
-impl fmt::Display for ExitStatus {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        match self {
-            Self::Code(code) => write!(f, "exit code {code}"),
-            Self::Signal(signal) => write!(f, "signal {signal}"),
-            Self::Killed => f.write_str("signal 9"),
-            Self::OutOfMemory => f.write_str("out of memory"),
-            Self::Stopped => f.write_str("stopped"),
-            Self::Unknown => f.write_str("exit code unknown"),
-        }
-    }
 }
 
 impl<'a> Report<'a> {

@@ -3,8 +3,8 @@
 use keyhole_state::{Platform, ReplicaRef, Step};
 
 use super::{Occupant, Supervisor};
-use crate::blame::Fault;
-use crate::{ExitStatus, Judge, Replica};
+use crate::old::blame::Fault;
+use crate::old::{ExitStatus, Judge, Replica};
 
 pub(super) struct Named<'a>(pub(super) Judge<'a>);
 
@@ -64,7 +64,7 @@ impl<'a> Judge<'a> {
     ///
     /// A node reports a running container as its unit, but a quick crash leaves no time to find the unit.
     /// The sign is then that a unit was stopped before the container started, and the container never was.
-    pub(crate) fn enclosing_unit(self, fault: &Fault<'_>) -> Option<&'a ReplicaRef> {
+    pub(in crate::old) fn enclosing_unit(self, fault: &Fault<'_>) -> Option<&'a ReplicaRef> {
         let container = &fault.finding.replica;
         if container.platform != Platform::Container || fault.is_in_place {
             return None;

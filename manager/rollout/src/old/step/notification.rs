@@ -7,8 +7,8 @@
 use keyhole_state::{FindingKind, Step};
 
 use super::Event;
-use crate::supervisor::Occupant;
-use crate::{Exit, ExitStatus, Judge, Replica, finding};
+use crate::old::supervisor::Occupant;
+use crate::old::{Exit, ExitStatus, Judge, Replica, finding};
 
 impl<'a> Judge<'a> {
     pub(super) fn notification_event(self, step: &Step, occupant: Occupant<'_>) -> Event {
@@ -105,7 +105,7 @@ impl<'a> Judge<'a> {
 
     /// Whether a replica has taken the change without a restart, and has stayed healthy. A canary proves
     /// nothing about the version that the others would get.
-    pub(crate) fn has_notification_succeeded(self) -> bool {
+    pub(in crate::old) fn has_notification_succeeded(self) -> bool {
         self.observed
             .replicas
             .iter()

@@ -103,11 +103,6 @@ impl<'a> Judge<'a> {
 }
 
 impl Replica {
-    /// How long it has had both its present health and its newest version.
-    pub(super) fn unchanged_for(&self) -> Duration {
-        self.observed_at.since(self.health_since.max(self.receipt.at))
-    }
-
     pub(super) fn stays_unknown(&self) -> bool {
         self.health == Health::Unknown && self.observed_at.since(self.health_since) > GRACE_PERIOD
     }

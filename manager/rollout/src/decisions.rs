@@ -1,0 +1,104 @@
+//! The second stage: decides from the [`Facts`] alone. Each module uses only those above it.
+//!
+//! | Module | Decision |
+//! |---|---|
+//! | `batch` | Which steps stay in the batch, and is it complete? |
+//! | `obstacles` | What else holds the rollout up, and is it late? |
+//! | `pause` | Does the rollout pause, or continue? |
+//! | `queue` | Which replicas come next? |
+//! | `phase` | How does the latest change stand? |
+//! | `fallback` | Does the service go back to its last working versions, try the current ones, or return? |
+//! | `canary` | Has a canary version passed? |
+
+pub(crate) mod batch;
+pub(crate) mod canary;
+mod fallback;
+mod obstacles;
+mod pause;
+mod phase;
+mod queue;
+
+use keyhole_state::{FallbackDecision, Finding, RolloutProgress};
+
+pub(crate) use self::fallback::can_fall_back;
+pub(crate) use self::obstacles::outage;
+pub use self::phase::Phase;
+pub(crate) use self::phase::refused_notification;
+use crate::facts::{Facts, StepFacts, WATCH_PERIOD};
+use crate::status::Status;
+
+/// The result of [`assess`](crate::assess).
+#[derive(Debug, Clone, Default)]
+pub struct Assessment {
+    /// What the leader has to record. Restarts are ordered only after that.
+    pub progress: RolloutProgress,
+    pub phase: Phase,
+    /// What the leader has to do about a fallback, and the evidence for that.
+    pub fallback: Option<(FallbackDecision, Finding)>,
+    /// Whether the rollout can be forgotten.
+    pub is_finished: bool,
+    /// How many replicas have been healthy with the change for the monitor period.
+    pub healthy: usize,
+    /// How many replicas have yet to be restarted or notified.
+    pub pending: usize,
+}
+
+pub(crate) fn decide(facts: &Facts<'_>) -> Assessment {
+    let mut progress = facts.history.clone();
+    if facts.rollout.is_idle() {
+        let phase = facts.state.rollout_gap(facts.service.id).map_or(Phase::Idle, Phase::Unknown);
+        return Assessment { progress, phase, is_finished: true, ..Assessment::default() };
+    }
+    let (phase, steps) = match facts.state.blocking_mismatch(facts.service) {
+        Some(mismatch) => (Phase::Held(*mismatch), Vec::new()),
+        None => advance(facts, &mut progress),
+    };
+
+    let is_settled = !matches!(phase, Phase::Held(_)) && !has_reason_to_stay(facts, &progress);
+    progress.is_dormant = is_settled && !progress.has_run;
+    Assessment {
+        fallback: fallback::decide(facts, &phase, &progress, &steps),
+        is_finished: is_settled && !progress.is_dormant,
+        healthy: facts.replicas.all.iter().filter(|replica| replica.has_passed).count(),
+        pending: facts.replicas.pending().count(),
+        progress,
+        phase,
+    }
+}
+
+/// Moves the batch on, and then either pauses the rollout or orders further steps.
+fn advance(facts: &Facts<'_>, progress: &mut RolloutProgress) -> (Phase, Vec<StepFacts>) {
+    let batch::Batch { mut steps, mut obstacles, requeued } = batch::advance(facts, progress);
+    obstacles.extend(obstacles::besides_steps(facts, &steps, progress.active_at));
+
+    let broken = obstacles.iter().find(|status| matches!(status, Status::Broken(_)));
+    let fatal = facts.fatal_faults.first().map(|fault| &fault.finding);
+    let cause = fatal.or(broken.and_then(Status::finding));
+    progress.pause = pause::decide(facts, cause, !steps.is_empty());
+    // During a pause, these steps only keep their place: no order is carried out.
+    queue::order_requeued(facts, requeued, &mut steps);
+    if progress.pause.is_none() && queue::order_next(facts, obstacles.is_empty(), &mut steps) {
+        progress.active_at = facts.now;
+    }
+    progress.steps = steps.iter().map(|entry| entry.step.clone()).collect();
+
+    let phase = match progress.pause.as_ref().or(cause) {
+        Some(cause) => Phase::Failed(cause.clone()),
+        None => phase::without_failure(facts, &obstacles, &steps, progress),
+    };
+    fallback::record_proof(facts, &phase, progress);
+    (phase, steps)
+}
+
+/// Whether anything is left to do or to watch, apart from the service's first run.
+fn has_reason_to_stay(facts: &Facts<'_>, progress: &RolloutProgress) -> bool {
+    let replicas = &facts.replicas;
+    progress.needs_attention()
+        || facts.state.active_fallback(facts.service).is_some()
+        || !progress.steps.is_empty()
+        || progress.skipped > 0
+        || !facts.unresponsive.is_empty()
+        || replicas.all.iter().any(|replica| replica.is_canary || replica.needs_update)
+        || !facts.outdated_one_shots.is_empty()
+        || facts.now.since(progress.active_at) <= WATCH_PERIOD.saturating_add(replicas.monitor)
+}

@@ -1,0 +1,92 @@
+//! Applies one poll to the steps of the batch.
+//!
+//! Invariant: a batch completes as a whole, because successors without a stable name are interchangeable.
+
+use keyhole_domain::min_level;
+use keyhole_state::{FindingKind, RolloutProgress, Step, StepState};
+
+use crate::facts::{Facts, ReplicaFacts, StepFacts};
+use crate::status::Status;
+
+/// Bounds the size of a rollout's row, and of a request to the nodes.
+pub(super) const MAX_BATCH: usize = 1024;
+
+#[derive(Default)]
+pub(super) struct Batch {
+    pub(super) steps: Vec<StepFacts>,
+    /// The statuses of the steps that have not passed.
+    pub(super) obstacles: Vec<Status>,
+    /// The steps that have ended, each with the replica that needs another.
+    pub(super) requeued: Vec<(StepFacts, ReplicaFacts)>,
+}
+
+pub(super) fn advance(facts: &Facts<'_>, progress: &mut RolloutProgress) -> Batch {
+    let mut entries = Vec::from_iter(&facts.steps);
+    // Replicas that are down have nothing to lose, so they join any batch that is not paused.
+    if progress.pause.is_none() {
+        let without_step = facts.revivals.iter().filter(|revival| {
+            !facts.steps.iter().any(|entry| entry.step.replica.is_same_slot(&revival.step.replica))
+        });
+        entries.extend(without_step.take(MAX_BATCH.saturating_sub(facts.steps.len())));
+    }
+
+    let mut batch = Batch::default();
+    for &entry in &entries {
+        let state = match (&entry.status, recorded_state(facts, &entry.step)) {
+            (Status::Obsolete, _) => continue,
+            (Status::Outdated, _) => {
+                batch
+                    .requeued
+                    .extend(entry.occupant.clone().map(|replica| (entry.clone(), replica)));
+                continue;
+            }
+            (Status::Silent(_), state) => state,
+            (Status::Waiting(_), StepState::Ordered) => StepState::Ordered,
+            (Status::Passed, _) => StepState::Proven,
+            (Status::Broken(_), _) | (_, StepState::Failed) => StepState::Failed,
+            (Status::Waiting(_) | Status::Running(_), _) => StepState::Started,
+        };
+        if state != StepState::Proven {
+            batch.obstacles.push(entry.status.clone());
+        }
+        let state = (facts.state.level() >= min_level::STEP_STATES).then_some(state);
+        batch
+            .steps
+            .push(StepFacts { step: Step { state, ..carry_over(facts, entry) }, ..entry.clone() });
+    }
+    if !entries.is_empty() && batch.obstacles.is_empty() {
+        batch.steps.clear();
+        progress.active_at = facts.now;
+    }
+    batch
+}
+
+/// The state in which the previous poll has left a step. A new change begins it again.
+pub(crate) fn recorded_state(facts: &Facts<'_>, step: &Step) -> StepState {
+    match (step.state, &facts.rollout.progress.pause) {
+        _ if step.is_for_earlier_change(facts.rollout) => StepState::Ordered,
+        (Some(state), _) => state,
+        // Level 4 stores no state, but a pause names the step that has failed.
+        (None, Some(cause)) if cause.is_failure() && cause.replica.is_same_slot(&step.replica) => {
+            StepState::Failed
+        }
+        (None, _) => StepState::Ordered,
+    }
+}
+
+/// What is recorded of a step that stays in the batch.
+fn carry_over(facts: &Facts<'_>, StepFacts { step, occupant, status }: &StepFacts) -> Step {
+    match (status, occupant) {
+        (Status::Silent(_), _) => step.clone(),
+        // No node is busy with a failed order, so it counts as refused, and a rollback can withdraw it.
+        (Status::Broken(cause), _) if cause.kind == FindingKind::RestartFailed => {
+            Step { refusal: cause.detail.clone(), ..step.clone() }
+        }
+        _ if !step.is_for_earlier_change(facts.rollout) => step.clone(),
+        // A step outlives a new change, so that a second bad value hits the same replica.
+        (_, Some(replica)) if replica.needs_update && step.replica.is_same_run(&replica.id) => {
+            replica.order.clone()
+        }
+        _ => Step { change: facts.rollout.change.revision.index, refusal: None, ..step.clone() },
+    }
+}

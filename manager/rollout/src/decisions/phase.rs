@@ -1,0 +1,60 @@
+//! Sums up how the latest change stands.
+
+use keyhole_domain::NodeId;
+use keyhole_state::{Finding, FindingKind, Mismatch, RolloutProgress};
+
+use super::obstacles::is_late;
+use crate::facts::{Facts, StepFacts};
+use crate::status::{Status, finding};
+
+/// The status of the latest change.
+#[derive(Debug, Clone, PartialEq, Eq, Default)]
+pub enum Phase {
+    /// No program is notified until this certificate matches its key.
+    Held(Mismatch),
+    /// The change does not work, or the rollout is paused.
+    Failed(Finding),
+    /// A replica has not yet been healthy for the monitor period.
+    Waiting(Finding),
+    /// It has been waiting for long, but nothing has failed.
+    Late(Finding),
+    /// This node has to answer first.
+    Unanswered(NodeId),
+    /// All updated replicas have been healthy for the monitor period.
+    Healthy,
+    /// The cluster or a node is too old to judge a task, for this reason.
+    Unknown(String),
+    /// There is no recent change.
+    #[default]
+    Idle,
+}
+
+pub(super) fn without_failure(
+    facts: &Facts<'_>,
+    obstacles: &[Status],
+    steps: &[StepFacts],
+    progress: &RolloutProgress,
+) -> Phase {
+    let mut findings = Vec::from_iter(obstacles.iter().filter_map(Status::finding));
+    findings.sort_by_key(|finding| finding.kind);
+    if let Some(&obstacle) = findings.iter().find(|obstacle| is_late(facts, obstacle, progress)) {
+        Phase::Late(obstacle.clone())
+    } else if let Some(node) = facts.unresponsive.first() {
+        Phase::Unanswered(*node)
+    } else if let Some(&obstacle) = findings.first() {
+        Phase::Waiting(obstacle.clone())
+    } else if let Some(new) = steps.first() {
+        Phase::Waiting(finding(&new.step.replica, FindingKind::Stopping, None))
+    } else if let Some(refusal) = refused_notification(facts) {
+        Phase::Failed(refusal)
+    } else {
+        facts.state.rollout_gap(facts.service.id).map_or(Phase::Healthy, Phase::Unknown)
+    }
+}
+
+/// A server that keeps an old version, because its node cannot notify it.
+pub(crate) fn refused_notification(facts: &Facts<'_>) -> Option<Finding> {
+    let mut servers = facts.replicas.servers();
+    let replica = servers.find(|replica| replica.needs_update && replica.refusal.is_some())?;
+    Some(finding(&replica.id, FindingKind::Refused, replica.refusal.as_deref()))
+}

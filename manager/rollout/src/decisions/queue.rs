@@ -1,0 +1,145 @@
+//! Decides which replicas get the next steps.
+//!
+//! Invariant: a healthy replica is restarted only while every replica that this rollout has stopped or lost
+//! has a healthy successor. `rotate --now` is the one exception.
+
+use std::cmp::Reverse;
+use std::collections::BTreeSet;
+
+use keyhole_state::FindingKind;
+
+use super::batch::MAX_BATCH;
+use crate::facts::{Condition, Facts, ReplicaFacts, StepFacts};
+use crate::status::{Status, finding};
+
+type Queue<'a> = Vec<&'a ReplicaFacts>;
+
+/// Gives new steps to the replicas that have just had one, so that a second bad value hits no others.
+/// The batch may have been larger than it may be now, as after `rotate --now`.
+pub(super) fn order_requeued(
+    facts: &Facts<'_>,
+    requeued: Vec<(StepFacts, ReplicaFacts)>,
+    steps: &mut Vec<StepFacts>,
+) {
+    let spec = &facts.service.spec;
+    let (at_once, mut serving): (Vec<_>, Vec<_>) =
+        requeued.into_iter().partition(|(_, replica)| match replica.condition {
+            _ if facts.rollout.change.is_urgent => true,
+            Condition::Unhealthy | Condition::Down => true,
+            // During a reload, it still serves.
+            Condition::Starting | Condition::Unknown => spec.restarts(),
+            Condition::Healthy => false,
+        });
+    steps.extend(at_once.iter().map(|(_, replica)| new_step(replica)));
+
+    // Those that serve wait for all other steps. A restart also waits for the replicas that are down.
+    if steps.is_empty() {
+        if spec.restarts() && facts.replicas.pending().any(is_down) {
+            return;
+        }
+        // Those that have been healthy for the shortest time go first.
+        serving.sort_by_key(|(_, replica)| {
+            (replica.condition == Condition::Healthy, replica.unchanged_for)
+        });
+        let size = if spec.restarts() { spec.update.batch_size() } else { 1 };
+        let next = serving.drain(..size.min(serving.len()));
+        steps.extend(next.map(|(_, replica)| new_step(&replica)));
+    }
+    // A successor with a new name waits in its old step, or another step would take it for its own.
+    serving.retain(|(old, replica)| !old.step.replica.is_same_slot(&replica.id));
+    steps.extend(serving.into_iter().map(|(old, _)| old));
+}
+
+/// Adds the next replicas to the batch, and returns whether there were any. `is_unobstructed` means that
+/// no replica is awaited.
+pub(super) fn order_next(
+    facts: &Facts<'_>,
+    is_unobstructed: bool,
+    steps: &mut Vec<StepFacts>,
+) -> bool {
+    // A container with several volumes is several tasks, and restarts once.
+    let occupants = steps.iter().flat_map(|entry| &entry.occupant);
+    let mut covered = BTreeSet::from_iter(occupants.map(|replica| replica.id.slot()));
+    let queue =
+        facts.replicas.pending().filter(|replica| covered.insert(replica.id.slot())).collect();
+    let mut next = if facts.service.spec.restarts() {
+        next_restarts(facts, queue, is_unobstructed, !steps.is_empty())
+    } else {
+        next_notifications(facts, queue, !steps.is_empty())
+    };
+    next.truncate(MAX_BATCH.saturating_sub(steps.len()));
+    steps.extend(next.iter().map(|replica| new_step(replica)));
+    !next.is_empty()
+}
+
+/// Unless the change is urgent, the first group that applies comes next:
+///
+/// 1. All replicas that are down, even during a batch, because they have nothing to lose.
+/// 2. A batch of unhealthy replicas, which may still serve.
+/// 3. A batch of healthy replicas, if no replica is awaited.
+/// 4. A batch of replicas that are starting, because they may hang on their old version.
+fn next_restarts<'a>(
+    facts: &Facts<'_>,
+    mut queue: Queue<'a>,
+    is_unobstructed: bool,
+    has_steps: bool,
+) -> Queue<'a> {
+    if facts.rollout.change.is_urgent {
+        queue.retain(|replica| replica.condition != Condition::Unknown);
+        return queue;
+    }
+    if has_steps || !facts.unresponsive.is_empty() || queue.iter().copied().any(is_down) {
+        queue.retain(|replica| is_down(replica));
+        return queue;
+    }
+
+    let next = if queue.iter().any(|replica| replica.condition == Condition::Unhealthy) {
+        Condition::Unhealthy
+    } else if is_unobstructed {
+        Condition::Healthy
+    } else {
+        Condition::Starting
+    };
+    queue.retain(|replica| replica.condition == next);
+    // After a bad value, the youngest replicas are the ones that have it.
+    queue.sort_by_key(|replica| Reverse(replica.started_at));
+    queue.truncate(facts.service.spec.update.batch_size());
+    queue
+}
+
+/// A notified replica keeps running, so one success is enough to notify all others together.
+fn next_notifications<'a>(facts: &Facts<'_>, mut queue: Queue<'a>, has_steps: bool) -> Queue<'a> {
+    if facts.rollout.change.is_urgent {
+        return queue;
+    }
+    if queue.iter().any(|replica| replica.is_canary) {
+        queue.retain(|replica| replica.is_canary);
+        return queue;
+    }
+    if has_steps {
+        return Vec::new();
+    }
+    if queue.iter().copied().all(is_down) {
+        return queue;
+    }
+
+    // A replica that has failed already has the least to lose. Otherwise, a healthy server that
+    // uses the secret gives the best evidence.
+    queue.sort_by_key(|replica| {
+        let is_healthy = replica.condition == Condition::Healthy;
+        let evidence = (!replica.is_job, is_healthy, replica.is_outdated, replica.received_at);
+        Reverse((replica.has_failed, evidence))
+    });
+    let size = facts.service.spec.update.notification_batch_size();
+    queue.truncate(if facts.has_notification_passed { size } else { 1 });
+    queue
+}
+
+fn is_down(replica: &ReplicaFacts) -> bool {
+    replica.condition == Condition::Down
+}
+
+fn new_step(replica: &ReplicaFacts) -> StepFacts {
+    let status = Status::Waiting(finding(&replica.id, FindingKind::Stopping, None));
+    StepFacts { step: replica.order.clone(), occupant: Some(replica.clone()), status }
+}

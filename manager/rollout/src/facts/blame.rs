@@ -1,0 +1,63 @@
+//! Finds the change against which a run counts, if it fails.
+//!
+//! Invariant: a run counts only against a change whose files it has received. Its [`Receipt`] says
+//! which those are.
+
+use std::time::Duration;
+
+use keyhole_domain::{TaskId, Timestamp, ValueKey};
+use keyhole_state::{ChangedSecret, RolloutChange};
+
+use super::poll::Poll;
+use crate::observation::{Exit, Receipt};
+
+/// A fault within this time of getting a change counts against the change.
+pub const WATCH_PERIOD: Duration = Duration::from_secs(600);
+/// This many exits count as a crash loop.
+pub(super) const REPEATED_EXITS: usize = 3;
+
+/// Whether a run has started before the end of the watch. A later one says nothing about the change.
+pub(super) fn is_watched(poll: Poll<'_>, started_at: Timestamp) -> bool {
+    let progress = &poll.rollout.progress;
+    let is_delivered = progress.has_run && progress.steps.is_empty();
+    // The older versions of a fallback may be revoked at any time.
+    !is_delivered || poll.is_in_fallback() || started_at.since(progress.active_at) <= WATCH_PERIOD
+}
+
+/// The changes whose files a task has received, newest first.
+pub(super) fn received_changes(
+    poll: Poll<'_>,
+    task: TaskId,
+    receipt: Receipt,
+) -> impl Iterator<Item = &RolloutChange> {
+    let mut changes = poll.rollout.changes().rev();
+    if poll.rollout.is_idle() || (poll.rollout.change.is_canary && !poll.is_canary(task)) {
+        changes.next();
+    }
+    changes.filter(move |change| receipt.includes(change))
+}
+
+/// The change that is to blame if this exit is a fault.
+pub(super) fn suspect<'a>(poll: Poll<'a>, exit: &Exit) -> Option<&'a RolloutChange> {
+    let mut received = received_changes(poll, exit.id.task, exit.receipt);
+    let newest = received.find(|change| may_have_read(poll, exit, change))?;
+    // A server may take half a minute to die of a bad value, even after a rollback has reached it.
+    // Its next run has only the new files, and decides about them.
+    match poll.rollout.broken_by(&exit.id) {
+        Some(bad) if exit.receipt.began_before(newest) => Some(bad),
+        _ => Some(newest),
+    }
+}
+
+/// A receipt covers all files of a task. The run may have read only those that have not changed.
+fn may_have_read(poll: Poll<'_>, exit: &Exit, change: &RolloutChange) -> bool {
+    let Some(values) = &exit.values else { return true };
+    let mut changed = values.iter().filter(|value| poll.rollout.secrets.contains(&value.secret));
+    changed.any(|&ValueKey { secret, version }| {
+        let previous = ChangedSecret { id: secret, previous: Some(version) };
+        // A node reports one version of each secret, so a pinned file can hide the read of the new one.
+        let mut grants = poll.service.live_grants();
+        !change.secrets.contains(&previous)
+            || grants.any(|grant| (grant.secret, grant.pinned) == (secret, Some(version)))
+    })
+}

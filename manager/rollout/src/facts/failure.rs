@@ -1,0 +1,170 @@
+//! Keeps the record of what a change has broken, which `keyhole status` shows. The *lost* replicas in it
+//! have crashed, and have to run again.
+//!
+//! Invariant: the record ends only on evidence of a recovery, or of the workload's removal.
+
+use std::time::Duration;
+
+use keyhole_domain::Timestamp;
+use keyhole_state::{FindingKind, Platform, ReplicaRef, RolloutProgress, ServiceFailure};
+
+use super::blame::REPEATED_EXITS;
+use super::faults::{Fault, enclosing_unit, exit_fault};
+use super::poll::Poll;
+use super::replica::{Condition, ReplicaFacts, Replicas};
+use super::slot::{self, occupants_of_steps};
+use super::successor::{is_removed, needs_successor};
+use crate::observation::ExitStatus;
+
+/// A failure is over when the service has been healthy for this long.
+pub(crate) const RECOVERY_PERIOD: Duration = Duration::from_secs(60);
+/// The exits of a crash loop are this close together.
+pub(super) const CRASH_LOOP_PERIOD: Duration = Duration::from_secs(60);
+/// This bounds the size of a rollout's row.
+const MAX_LOST: usize = 1024;
+
+/// Records new faults as the service's failure, and clears the failure when it is over.
+pub(super) fn track(
+    poll: Poll<'_>,
+    replicas: &Replicas,
+    faults: &[Fault],
+    progress: &mut RolloutProgress,
+) {
+    for fault in faults {
+        if progress.failure.is_some() || !was_crashing_before(poll, fault) {
+            record(poll, fault, &mut progress.failure);
+        }
+    }
+    let Some(failure) = &mut progress.failure else { return };
+    if is_workload_removed(poll, failure, faults) {
+        progress.failure = None;
+        progress.judged_until = poll.observed.now;
+        // A paused batch would wait forever for the successors.
+        if progress.pause.take().is_some() {
+            progress.steps.clear();
+        }
+        return;
+    }
+    failure.lost.retain(|lost| has_to_return(poll, replicas, lost));
+    if has_recovered(poll, replicas, failure) {
+        progress.failure = None;
+        // This is between the last fault and now, with a margin for clock skew on both sides.
+        progress.judged_until = poll.observed.now.saturating_sub(RECOVERY_PERIOD / 2);
+    }
+}
+
+/// A change has not caused a crash loop that was under way just before it.
+fn was_crashing_before(poll: Poll<'_>, fault: &Fault) -> bool {
+    let slot = &fault.finding.replica;
+    let earlier_crashes = poll.observed.exits.iter().filter(|exit| {
+        exit.status.is_error()
+            && !exit.receipt.includes(&fault.change)
+            && exit.id.platform == slot.platform
+            && (!slot.has_stable_name() || exit.id.is_same_slot(slot))
+            && exit.at <= fault.started_at
+            && fault.change.at.since(exit.at) < CRASH_LOOP_PERIOD
+    });
+    earlier_crashes.count() >= REPEATED_EXITS
+}
+
+fn record(poll: Poll<'_>, fault: &Fault, failure: &mut Option<ServiceFailure>) {
+    let failure = failure.get_or_insert_with(|| ServiceFailure {
+        change: fault.change.clone(),
+        finding: fault.finding.clone(),
+        lost: Vec::new(),
+        since: fault.change.revision.index,
+    });
+    // Any other fault outranks a job's first run. Otherwise, the newest change counts.
+    let recorded_rank =
+        (failure.finding.kind != FindingKind::FirstRunFailed, failure.change.revision);
+    let new_rank = (fault.finding.kind != FindingKind::FirstRunFailed, fault.change.revision);
+    if new_rank > recorded_rank {
+        failure.change = fault.change.clone();
+        failure.finding = fault.finding.clone();
+    }
+    if failure.lost.len() < MAX_LOST && loses_another_replica(poll, fault, failure) {
+        failure.lost.push(fault.finding.replica.clone());
+    }
+}
+
+fn loses_another_replica(poll: Poll<'_>, fault: &Fault, failure: &ServiceFailure) -> bool {
+    let slot = &fault.finding.replica;
+    let is_listed = failure.lost.iter().any(|lost| lost.is_same_slot(slot));
+    if is_listed || !fault.has_exited || slot.platform == Platform::Job {
+        return false;
+    }
+    if slot.has_stable_name() {
+        return enclosing_unit(poll, fault).is_none();
+    }
+    // Each round of a crash loop has a new name, and must not count as another replica. So only a run
+    // that was there before the first bad change is lost. A step waits for any successor of its own.
+    let is_first_failed_change = fault.change.revision.index == failure.since;
+    let task = poll.state.running_or_ended_task(&slot.task);
+    let is_older_task = task.is_some_and(|task| task.claimed_index < failure.since);
+    fault.is_in_place && (is_first_failed_change || is_older_task)
+}
+
+fn has_to_return(poll: Poll<'_>, replicas: &Replicas, lost: &ReplicaRef) -> bool {
+    // A unit or container may run again and succeed, as a database migration does.
+    let later_exit = poll.observed.later_exit(lost);
+    if lost.has_stable_name() && later_exit.is_some_and(|exit| exit.has_completed()) {
+        return false;
+    }
+    replicas.in_slot(lost).is_some() || needs_successor(poll, replicas, lost)
+}
+
+/// Whether everything that has failed has been removed, and nothing else runs.
+fn is_workload_removed(poll: Poll<'_>, failure: &ServiceFailure, faults: &[Fault]) -> bool {
+    let observed = poll.observed;
+    // A unit may remove its container whenever it stops, also after a crash.
+    let units = faults.iter().filter_map(|fault| enclosing_unit(poll, fault));
+    let mut failed = failure.lost.iter().chain([&failure.finding.replica]).chain(units);
+    observed.replicas.is_empty()
+        && observed.unresponsive.is_empty()
+        && failed.all(|slot| observed.has_answered(slot.node) && is_removed(poll, slot))
+}
+
+/// Recovery needs evidence: a replica that stays healthy, or a job that has succeeded since.
+fn has_recovered(poll: Poll<'_>, replicas: &Replicas, failure: &ServiceFailure) -> bool {
+    let observed = poll.observed;
+    let last_crash = last_crash(poll).unwrap_or(failure.change.at);
+    let mut later_runs = observed.exits.iter().filter(|exit| exit.started_at > last_crash);
+    let has_job_succeeded = later_runs.any(|exit| exit.status == ExitStatus::Code(0));
+    let quiet_since = match failure.finding.kind {
+        FindingKind::FirstRunFailed if has_job_succeeded => return true,
+        // A new change resets the count of failing workers, and may not end their failures.
+        FindingKind::KeepsExiting => last_crash.max(poll.rollout.change.at),
+        _ => last_crash,
+    };
+    observed.unresponsive.is_empty()
+        && observed.has_answered(failure.finding.replica.node)
+        && observed.now.since(quiet_since) >= RECOVERY_PERIOD
+        && (has_job_succeeded || replicas.all.iter().any(is_steady))
+        && are_all_back(poll, replicas, failure)
+}
+
+fn last_crash(poll: Poll<'_>) -> Option<Timestamp> {
+    let exits = poll.observed.exits.iter();
+    let crashes = exits.filter(|exit| exit.status.is_error() || exit_fault(poll, exit).is_some());
+    crashes.map(|exit| exit.at).max()
+}
+
+fn are_all_back(poll: Poll<'_>, replicas: &Replicas, failure: &ServiceFailure) -> bool {
+    let batch = occupants_of_steps(poll, replicas, &poll.rollout.progress.steps);
+    let lost = slot::lost(poll, replicas, Some(failure));
+    let are_others_well = replicas.all.iter().all(|replica| {
+        if replica.id.is_same_slot(&failure.finding.replica) {
+            return is_steady(replica);
+        }
+        // A replica that was unhealthy before the change is no part of this failure.
+        replica.condition == Condition::Healthy || replica.report.health_since < failure.change.at
+    });
+    batch.iter().all(|occupant| occupant.replica().is_some())
+        && lost.iter().all(|slot| slot.occupant.as_ref().is_some_and(is_steady))
+        && are_others_well
+}
+
+/// Unlike a replica that has passed, it may have got other files meanwhile.
+fn is_steady(replica: &ReplicaFacts) -> bool {
+    replica.condition == Condition::Healthy && replica.report.health_age() >= RECOVERY_PERIOD
+}

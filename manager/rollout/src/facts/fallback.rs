@@ -1,0 +1,59 @@
+//! Finds the evidence for beginning an attempt, and for ending a fallback.
+
+use std::time::Duration;
+
+use keyhole_domain::Timestamp;
+use keyhole_state::{Finding, FindingKind, ReplicaRef};
+
+use super::blame::{REPEATED_EXITS, suspect};
+use super::failure::CRASH_LOOP_PERIOD;
+use super::poll::Poll;
+use super::replica::Replicas;
+use crate::status::{Status, finding};
+
+/// A check that fails for a shorter time is no reason to try a value that has failed.
+const UNHEALTHY_DELAY: Duration = Duration::from_secs(10);
+
+/// A replica that is down although it has the older versions. One crash is not enough if a restart
+/// policy brings the replica back.
+pub(super) fn failure(
+    poll: Poll<'_>,
+    replicas: &Replicas,
+    judged_until: Timestamp,
+) -> Option<Finding> {
+    if !poll.is_in_fallback() {
+        return None;
+    }
+    let unhealthy = replicas.servers().find(|replica| {
+        replica.is_unhealthy()
+            && replica.unchanged_for >= UNHEALTHY_DELAY
+            && !replica.needs_update
+            && replica.can_update
+    });
+    if let Some(replica) = unhealthy {
+        return replica.status.finding().cloned();
+    }
+
+    let crashes = Vec::from_iter(poll.observed.exits.iter().filter(|exit| {
+        exit.is_failure()
+            && poll.is_restartable(&exit.id)
+            && exit.at > judged_until
+            && suspect(poll, exit) == Some(&poll.rollout.change)
+    }));
+    let recent = crashes.iter().filter(|exit| poll.observed.now.since(exit.at) < CRASH_LOOP_PERIOD);
+    let is_loop = recent.count() >= REPEATED_EXITS;
+    let down = crashes.iter().filter(|exit| match replicas.in_slot(&exit.id) {
+        Some(replica) => is_loop && replica.status != Status::Passed,
+        None => is_loop || (exit.can_start && exit.id.has_stable_name()),
+    });
+    let exit = down.max_by_key(|exit| exit.at)?;
+    Some(finding(&exit.id, FindingKind::Crashed, Some(&exit.status.to_string())))
+}
+
+pub(super) fn attempt_witness(poll: Poll<'_>) -> Option<ReplicaRef> {
+    let attempt = poll.rollout.attempt.as_ref()?;
+    // The other replicas wait for the result, so the longer monitor period applies.
+    let mut replicas =
+        Replicas::gather(poll, poll.service.spec.update.monitor(true)).all.into_iter();
+    Some(replicas.find(|replica| replica.has_proven && attempt.has_task(replica.id.task))?.id)
+}

@@ -1,0 +1,199 @@
+//! Finds the exits and failing checks that count against a change.
+
+use std::time::Duration;
+
+use keyhole_domain::{OnRotate, Timestamp, min_level};
+use keyhole_state::{Finding, FindingKind, Platform, ReplicaRef, RolloutChange};
+
+use super::blame::{REPEATED_EXITS, WATCH_PERIOD, is_watched, received_changes, suspect};
+use super::poll::Poll;
+use super::replica::{ReplicaFacts, Replicas};
+use super::workers;
+use crate::observation::{Exit, ExitStatus, Receipt, Replica};
+use crate::status::finding;
+
+/// A reload fails as of its beginning, which is up to this long before its read.
+const RELOAD_MARGIN: Duration = Duration::from_secs(10);
+/// A refused open explains the failures that follow within this time.
+const LATE_OPEN_PERIOD: Duration = Duration::from_secs(60);
+
+/// A failure of a run after it has received a change.
+pub(crate) struct Fault {
+    pub(crate) finding: Finding,
+    /// Whether it got the change while it was running, rather than at its start.
+    pub(crate) is_in_place: bool,
+    /// The change that is to blame.
+    pub(super) change: RolloutChange,
+    pub(super) has_exited: bool,
+    pub(super) started_at: Timestamp,
+    receipt: Receipt,
+    at: Timestamp,
+}
+
+/// The faults that are neither resolved nor dismissed, oldest first.
+pub(super) fn find(poll: Poll<'_>, replicas: &Replicas) -> Vec<Fault> {
+    let exits = poll.observed.exits.iter().filter_map(|exit| exit_fault(poll, exit));
+    let checks = replicas.servers().filter_map(|replica| health_fault(poll, replica));
+    let mut faults = Vec::from_iter(exits.chain(checks));
+    faults.retain(|fault| fault.at > poll.rollout.progress.judged_until);
+    faults.sort_by_key(|fault| fault.at);
+    for fault in &mut faults {
+        fault.finding.follows_late_open = follows_late_open(poll, fault);
+    }
+    faults
+}
+
+/// Whether a fault shows that the latest change does not work. Any other is only reported.
+pub(super) fn is_fatal(poll: Poll<'_>, fault: &Fault) -> bool {
+    if fault.change.revision != poll.rollout.change.revision {
+        false
+    } else if fault.is_in_place && !poll.restarts() {
+        // A running program has taken the change and broken. The others would take it in the same way.
+        true
+    } else if fault.has_exited {
+        // Jobs and commands fail for many reasons.
+        poll.is_restartable(&fault.finding.replica)
+    } else {
+        // A failing check has time to recover, but a crash loop of workers has not.
+        fault.finding.kind == FindingKind::KeepsExiting
+    }
+}
+
+pub(super) fn exit_fault(poll: Poll<'_>, exit: &Exit) -> Option<Fault> {
+    let &Exit { ref id, status, receipt, started_at, at, .. } = exit;
+    let mut steps = poll.rollout.progress.steps.iter();
+    let is_ordered = poll.restarts() && steps.any(|step| step.replica.is_same_run(id));
+    if status == ExitStatus::Stopped || is_ordered || !is_watched(poll, started_at) {
+        return None;
+    }
+    let change = suspect(poll, exit)?;
+    let finding = finding(id, classify(poll, exit, change)?, Some(&status.to_string()));
+    let is_in_place = receipt.began_before(change);
+    let change = change.clone();
+    Some(Fault { finding, is_in_place, change, has_exited: true, started_at, receipt, at })
+}
+
+/// `None` if the exit is harmless.
+fn classify(poll: Poll<'_>, exit: &Exit, change: &RolloutChange) -> Option<FindingKind> {
+    let is_in_place = exit.receipt.began_before(change);
+    if let Some(OnRotate::Signal(signal)) = poll.service.spec.on_rotate()
+        && exit.status.signal() == Some(signal.number())
+        && is_in_place
+        && !poll.restarts()
+    {
+        // With a restart policy, the signal works like a restart.
+        return (!exit.is_restarted).then_some(FindingKind::UnhandledSignal);
+    }
+    let is_server = is_in_place || poll.is_restartable(&exit.id);
+    match exit.status {
+        ExitStatus::Unknown if is_in_place => Some(FindingKind::Crashed),
+        status if status.is_error() && is_server => Some(FindingKind::Crashed),
+        _ if is_repeated(poll, exit, change) => Some(FindingKind::KeepsExiting),
+        // Otherwise, a single failed command, such as a `grep` under `keyhole run`, means nothing.
+        status if status.is_error() && is_untried(poll, change) => {
+            Some(FindingKind::FirstRunFailed)
+        }
+        _ => None,
+    }
+}
+
+/// Whether jobs keep failing with the change, or a restart policy keeps starting one replica.
+fn is_repeated(poll: Poll<'_>, exit: &Exit, change: &RolloutChange) -> bool {
+    let revisions = change.revision..=exit.receipt.revision;
+    let exits =
+        poll.observed.exits.iter().filter(|other| revisions.contains(&other.receipt.revision));
+    let rounds = if exit.status.is_error() {
+        exits.filter(|other| other.status.is_error()).count()
+    } else if exit.is_restarted {
+        exits.filter(|other| other.is_restarted && other.id.is_same_slot(&exit.id)).count()
+    } else {
+        0
+    };
+    rounds >= REPEATED_EXITS
+}
+
+/// Whether nothing has worked with a change yet, although the last run before it did.
+fn is_untried(Poll { observed, .. }: Poll<'_>, change: &RolloutChange) -> bool {
+    let (after, before): (Vec<&Exit>, Vec<&Exit>) =
+        observed.exits.iter().partition(|exit| exit.receipt.includes(change));
+    !observed.replicas.iter().any(Replica::runs_with_change)
+        && after.iter().all(|exit| exit.status != ExitStatus::Code(0))
+        && before.iter().max_by_key(|exit| exit.at).is_none_or(|last| !last.status.is_error())
+}
+
+fn health_fault(poll: Poll<'_>, replica: &ReplicaFacts) -> Option<Fault> {
+    let Replica { ref id, receipt, started_at, .. } = replica.report;
+    if !replica.is_unhealthy() || !is_watched(poll, started_at) {
+        return None;
+    }
+    let change = received_changes(poll, id.task, receipt).next()?;
+    let (finding, at) = workers::crash_loop(poll, &replica.report)
+        .or_else(|| failed_check(poll, &replica.report, change))?;
+    let is_in_place = receipt.began_before(change);
+    let change = change.clone();
+    Some(Fault { finding, is_in_place, change, has_exited: false, started_at, receipt, at })
+}
+
+/// The check of an unhealthy replica and when it began to fail, if that counts against the change.
+fn failed_check(
+    poll: Poll<'_>,
+    replica: &Replica,
+    change: &RolloutChange,
+) -> Option<(Finding, Timestamp)> {
+    let &Replica { ref id, receipt, health_since: at, .. } = replica;
+    let progress = &poll.rollout.progress;
+    // A pod that restarts in place keeps its task, and waits out the kubelet's back-off.
+    let is_restarting_in_place = poll.restarts()
+        && progress.steps.iter().any(|step| {
+            step.replica.platform == Platform::Supervised && step.replica.task == id.task
+        });
+    // A successor may fail its checks while it starts. Its step gives it five minutes.
+    let is_batch_running = !progress.steps.is_empty() && progress.pause.is_none();
+    if is_batch_running && (!receipt.began_before(change) || is_restarting_in_place) {
+        return None;
+    }
+    let earliest = receipt.at.saturating_sub(RELOAD_MARGIN).max(change.at);
+    (at >= earliest && at.since(receipt.at) <= WATCH_PERIOD)
+        .then(|| (finding(id, FindingKind::Unhealthy, replica.detail.as_deref()), at))
+}
+
+/// Whether a refused open explains a fault. An intruder can cause refusals at any time, so it stays a
+/// fault, and one within the window is still the value's.
+fn follows_late_open(poll: Poll<'_>, fault: &Fault) -> bool {
+    let Some(&refused_at) = poll.observed.late_opens.get(&fault.finding.replica.node) else {
+        return false;
+    };
+    let opened_at = if fault.is_in_place { fault.receipt.at } else { fault.started_at };
+    let elapsed = fault.at.min(refused_at).since(opened_at);
+    let mut windows = poll.service.live_grants().map(|grant| grant.window);
+    poll.state.level() >= min_level::LATE_OPEN_FAILURES
+        && fault.at.since(refused_at) < LATE_OPEN_PERIOD
+        && windows.any(|window| window.is_on() && window.duration() <= elapsed)
+}
+
+/// The unit to which a crashed container belongs, as with `ExecStart=docker run`. Only that unit has
+/// to come back.
+///
+/// A node reports a running container as its unit, but a quick crash leaves no time to find the unit.
+/// The sign is then that a unit was stopped before the container started, and the container never was.
+pub(super) fn enclosing_unit<'a>(poll: Poll<'a>, fault: &Fault) -> Option<&'a ReplicaRef> {
+    let container = &fault.finding.replica;
+    if container.platform != Platform::Container || fault.is_in_place {
+        return None;
+    }
+    let stops = poll.observed.exits.iter().filter(|exit| exit.status == ExitStatus::Stopped);
+    let earlier =
+        stops.filter(|stop| stop.id.node == container.node && stop.at <= fault.started_at);
+    if earlier.clone().any(|stop| stop.id.is_same_slot(container)) {
+        return None;
+    }
+    let unit_stops = earlier.filter(|stop| stop.id.platform == Platform::Unit);
+    unit_stops.max_by_key(|stop| stop.at).map(|stop| &stop.id)
+}
+
+pub(super) fn longest_crashed_run(poll: Poll<'_>) -> Duration {
+    let crashes = poll.observed.exits.iter().filter(|exit| exit.is_failure());
+    let with_change = crashes.filter(|exit| exit.receipt.includes(&poll.rollout.change));
+    let lives = with_change.map(|exit| exit.at.since(exit.started_at.max(exit.receipt.at)));
+    lives.max().unwrap_or_default()
+}
