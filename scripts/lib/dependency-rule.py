@@ -2,8 +2,8 @@
 """Proves the dependency rule of docs/ARCHITECTURE.md from `cargo metadata --no-deps` on standard input.
 
 shell -> pure -> domain; never up, never sideways. Pure crates get no crate that does I/O, keeps time, makes randomness
-or brings a runtime. Unsafe code is allowed only where it is named here. No module of the manager, the node or the CLI
-imports one of a higher layer, and siblings form no cycle. Exits 1 and lists every violation.
+or brings a runtime. Unsafe code is allowed only where it is named here. No module of the manager, the rollout, the node or
+the CLI imports one of a higher layer, and siblings form no cycle. Exits 1 and lists every violation.
 """
 import graphlib
 import json
@@ -76,6 +76,7 @@ LAYERS["node-fs"] = [
     {"memory"},
     {"kernel"},
 ]
+LAYERS["rollout"] = [{"report"}, {"decisions"}, {"facts"}, {"observation", "status"}]
 LAYERS["cli"] = [{"main", "testing"}, {"parse"}, {"commands"}, {"options"}]
 
 # The modules of `keyhole docker`, the highest first.
@@ -168,6 +169,13 @@ for member in members:
         for source in (root / "src").rglob("*.rs"):
             if '"/proc' in product_code(source) and "kernel" not in source.relative_to(root).parts:
                 violations.append(f"{source}: only kernel/ may read /proc; add a function to kernel/processes.rs")
+    if name == "rollout":
+        for source in (root / "src").rglob("*.rs"):
+            code, stage = product_code(source), source.relative_to(root / "src").parts[0].removesuffix(".rs")
+            if any(not (root / "src" / f"{module}.rs").exists() for module in imported(code)):
+                violations.append(f"{source}: import from the module and not from the crate's root, which hides the stage")
+            if stage == "decisions" and re.search(r"\b(observation|Poll|Platform|platform)\b", code):
+                violations.append(f"{source}: a decision must not look at exits, receipts or platforms; add a fact")
     if name == "client":
         for source in (root / "src").rglob("*.rs"):
             if re.search(r"\bkeyhole_terminal::(console(?!::OutputFormat)|prompt|value)\b|\be?println!", product_code(source)):

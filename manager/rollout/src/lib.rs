@@ -16,8 +16,6 @@
 mod decisions;
 mod facts;
 mod observation;
-/// The previous judge, with which the tests compare each assessment.
-pub mod old;
 mod report;
 mod status;
 

@@ -105,10 +105,6 @@ impl Observation {
         self.owners.get_key_value(pod.owner.as_deref()?)
     }
 
-    pub(crate) fn running_in(&self, slot: &ReplicaRef) -> Option<&Replica> {
-        self.replicas.iter().find(|replica| replica.id.is_same_slot(slot))
-    }
-
     pub(crate) fn last_exit(&self, slot: &ReplicaRef) -> Option<&Exit> {
         self.exits.iter().filter(|exit| exit.id.is_same_slot(slot)).max_by_key(|exit| exit.at)
     }

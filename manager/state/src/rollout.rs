@@ -155,7 +155,7 @@ pub struct Step {
     pub first_read_millis: Option<u64>,
 }
 
-/// How far a [`Step`] has come. `keyhole_rollout::transition` has all transitions.
+/// How far a [`Step`] has come.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum StepState {
     /// The replica has not run with the change yet.

@@ -8,7 +8,6 @@ mod first_run;
 mod fleet;
 mod health;
 mod notifications;
-mod old_judge;
 mod pods;
 mod properties;
 mod steps;

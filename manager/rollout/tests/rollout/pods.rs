@@ -24,7 +24,6 @@ impl Scene {
     fn report(&self) -> Report<'_> {
         let state = &self.world.state;
         let service = &state.services()[&self.rollout.service];
-        crate::old_judge::compare(state, &self.rollout, &self.observed);
         Report::new(state.scoped_to(&EVERYTHING), service, &self.rollout, &self.observed)
     }
 

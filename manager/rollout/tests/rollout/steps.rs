@@ -1,6 +1,5 @@
 //! The states of a step, and the difference between waiting and failing.
 
-use keyhole_rollout::old::{Event, Transition, transition};
 use keyhole_rollout::{ExitStatus, Phase};
 use keyhole_state::problems::{ProblemKind, Symptom};
 use keyhole_state::{Command, Finding, FindingKind, Platform, RolloutUpdate, StepState};
@@ -22,32 +21,6 @@ fn late_rollout(level: u32, value: Value) -> World {
     world.cut_power(FIRST);
     world.wait(3600);
     world
-}
-
-#[test]
-fn the_specification_shows_every_transition() {
-    let specification = include_str!("../../../../docs/spec/rollouts.md");
-    let why = finding(&World::new(Platform::Unit, "restart"), FindingKind::Missing);
-    let states = [StepState::Ordered, StepState::Started, StepState::Proven, StepState::Failed];
-    assert!(specification.contains("| ordered | started | proven | failed |\n|---"));
-    for (name, event) in [
-        ("silent", Event::Silent(why.clone())),
-        ("waiting", Event::Waiting(why.clone())),
-        ("running", Event::Running(why.clone())),
-        ("healthy", Event::Healthy),
-        ("broken", Event::Broken(why)),
-        ("outdated", Event::Outdated),
-        ("obsolete", Event::Obsolete),
-    ] {
-        let cells = states.map(|state| match transition(state, &event) {
-            Transition::To(next) => format!("{next:?}").to_lowercase(),
-            Transition::Requeue => "requeued".to_owned(),
-            Transition::Drop => "dropped".to_owned(),
-        });
-        let row =
-            specification.lines().find(|line| line.starts_with(&format!("| **{name}**"))).unwrap();
-        assert!(row.ends_with(&format!("| {} |", cells.join(" | "))), "{row}");
-    }
 }
 
 #[test]

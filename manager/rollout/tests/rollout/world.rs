@@ -351,11 +351,6 @@ impl World {
             if self.rollout().is_some_and(|rollout| rollout.progress.is_dormant) {
                 continue;
             }
-            if let Some(rollout) = self.rollout() {
-                let mut rollout = rollout.clone();
-                rollout.change.is_urgent |= self.is_urgent();
-                crate::old_judge::compare(&self.state, &rollout, &self.observe());
-            }
             let Some(assessment) = self.report(|report| report.assessment) else { continue };
             let expected = self.state.rollouts()[&service()].index;
             if let Some((decision, evidence)) = assessment.fallback {
