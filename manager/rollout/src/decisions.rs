@@ -10,7 +10,7 @@
 //! | `fallback` | Does the service go back to its last working versions, try the current ones, or return? |
 //! | `canary` | Has a canary version passed? |
 
-pub(crate) mod batch;
+mod batch;
 pub(crate) mod canary;
 mod fallback;
 mod obstacles;
@@ -71,7 +71,7 @@ fn advance(facts: &Facts<'_>, progress: &mut RolloutProgress) -> (Phase, Vec<Ste
     let batch::Batch { mut steps, mut obstacles, requeued } = batch::advance(facts, progress);
     obstacles.extend(obstacles::besides_steps(facts, &steps, progress.active_at));
 
-    let broken = obstacles.iter().find(|status| matches!(status, Status::Broken(_)));
+    let broken = obstacles.iter().find(|status| status.is_broken());
     let fatal = facts.fatal_faults.first().map(|fault| &fault.finding);
     let cause = fatal.or(broken.and_then(Status::finding));
     progress.pause = pause::decide(facts, cause, !steps.is_empty());

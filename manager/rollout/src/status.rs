@@ -23,6 +23,10 @@ pub(crate) enum Status {
 }
 
 impl Status {
+    pub(crate) fn is_broken(&self) -> bool {
+        matches!(self, Self::Broken(_))
+    }
+
     pub(crate) fn finding(&self) -> Option<&Finding> {
         match self {
             Self::Silent(finding)

@@ -143,7 +143,7 @@ pub struct OwnerRef {
 pub struct Step {
     /// The run that is replaced or notified.
     pub replica: ReplicaRef,
-    /// `None` below level 5.
+    /// `Proven` if it has passed, from level 5 on.
     pub state: Option<StepState>,
     /// Only a task that was claimed after this log index can be a successor under another name.
     pub since: u64,
@@ -155,16 +155,14 @@ pub struct Step {
     pub first_read_millis: Option<u64>,
 }
 
-/// How far a [`Step`] has come.
+/// How far a [`Step`] has come. Only release 0.6 stores the other states than `Proven`, which all mean
+/// the same as no state.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum StepState {
-    /// The replica has not run with the change yet.
     Ordered,
-    /// It has run with the change, but is not proven.
     Started,
     /// It has been healthy with the change for the monitor period.
     Proven,
-    /// The value or the order has failed.
     Failed,
 }
 

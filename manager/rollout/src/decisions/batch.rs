@@ -32,27 +32,22 @@ pub(super) fn advance(facts: &Facts<'_>, progress: &mut RolloutProgress) -> Batc
 
     let mut batch = Batch::default();
     for &entry in &entries {
-        let state = match (&entry.status, recorded_state(facts, &entry.step)) {
-            (Status::Obsolete, _) => continue,
-            (Status::Outdated, _) => {
-                batch
-                    .requeued
-                    .extend(entry.occupant.clone().map(|replica| (entry.clone(), replica)));
+        let has_passed = match (&entry.status, &entry.occupant) {
+            (Status::Outdated, Some(replica)) => {
+                batch.requeued.push((entry.clone(), replica.clone()));
                 continue;
             }
-            (Status::Silent(_), state) => state,
-            (Status::Waiting(_), StepState::Ordered) => StepState::Ordered,
-            (Status::Passed, _) => StepState::Proven,
-            (Status::Broken(_), _) | (_, StepState::Failed) => StepState::Failed,
-            (Status::Waiting(_) | Status::Running(_), _) => StepState::Started,
+            (Status::Outdated | Status::Obsolete, _) => continue,
+            (Status::Silent(_), _) => has_passed_before(facts, &entry.step),
+            (status, _) => *status == Status::Passed,
         };
-        if state != StepState::Proven {
+        if !has_passed {
             batch.obstacles.push(entry.status.clone());
         }
-        let state = (facts.state.level() >= min_level::STEP_STATES).then_some(state);
-        batch
-            .steps
-            .push(StepFacts { step: Step { state, ..carry_over(facts, entry) }, ..entry.clone() });
+        let is_stored = has_passed && facts.state.level() >= min_level::STEP_STATES;
+        let step =
+            Step { state: is_stored.then_some(StepState::Proven), ..carry_over(facts, entry) };
+        batch.steps.push(StepFacts { step, ..entry.clone() });
     }
     if !entries.is_empty() && batch.obstacles.is_empty() {
         batch.steps.clear();
@@ -61,17 +56,9 @@ pub(super) fn advance(facts: &Facts<'_>, progress: &mut RolloutProgress) -> Batc
     batch
 }
 
-/// The state in which the previous poll has left a step. A new change begins it again.
-pub(crate) fn recorded_state(facts: &Facts<'_>, step: &Step) -> StepState {
-    match (step.state, &facts.rollout.progress.pause) {
-        _ if step.is_for_earlier_change(facts.rollout) => StepState::Ordered,
-        (Some(state), _) => state,
-        // Level 4 stores no state, but a pause names the step that has failed.
-        (None, Some(cause)) if cause.is_failure() && cause.replica.is_same_slot(&step.replica) => {
-            StepState::Failed
-        }
-        (None, _) => StepState::Ordered,
-    }
+/// Whether the last poll that knew the step's status saw it pass with the latest change.
+fn has_passed_before(facts: &Facts<'_>, step: &Step) -> bool {
+    step.state == Some(StepState::Proven) && !step.is_for_earlier_change(facts.rollout)
 }
 
 /// What is recorded of a step that stays in the batch.

@@ -2,8 +2,7 @@
 
 use std::time::Duration;
 
-use keyhole_domain::min_level;
-use keyhole_state::{ReplicaRef, Step, StepState};
+use keyhole_state::{ReplicaRef, Step};
 
 use super::poll::Poll;
 
@@ -11,7 +10,7 @@ use super::poll::Poll;
 pub(super) fn order(poll: Poll<'_>, run: &ReplicaRef, first_read_after: Option<Duration>) -> Step {
     let step = Step {
         replica: run.clone(),
-        state: (poll.state.level() >= min_level::STEP_STATES).then_some(StepState::Ordered),
+        state: None,
         since: last_index_without_successor(poll, run),
         change: poll.rollout.change.revision.index,
         refusal: None,

@@ -2,11 +2,10 @@
 //!
 //! Invariant: a replica that the rollout has stopped or lost stays listed until it has a successor.
 
-use keyhole_state::{ReplicaRef, Rollout, StepState};
+use keyhole_state::{ReplicaRef, Rollout};
 
 use super::Report;
 use crate::decisions::Phase;
-use crate::decisions::batch::recorded_state;
 use crate::facts::{Condition, Occupant, ReplicaFacts, occupants_of_steps};
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -53,10 +52,13 @@ impl Report<'_> {
 
         let is_paused = assessment.progress.pause.is_some();
         let steps = &assessment.progress.steps;
+        let broken = Vec::from_iter(facts.steps.iter().filter(|entry| entry.status.is_broken()));
         let occupants = occupants_of_steps(self.poll, &facts.replicas, steps);
         for (step, occupant) in steps.iter().zip(occupants) {
             let state = match occupant {
-                _ if recorded_state(facts, step) == StepState::Failed => ReplicaState::Failed,
+                _ if broken.iter().any(|entry| entry.step.replica == step.replica) => {
+                    ReplicaState::Failed
+                }
                 Occupant::Successor(new) if new.is_reported_healthy() && !new.has_read => {
                     ReplicaState::Monitored
                 }

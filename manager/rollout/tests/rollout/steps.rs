@@ -1,8 +1,8 @@
-//! The states of a step, and the difference between waiting and failing.
+//! The status of a step, and the difference between waiting and failing.
 
-use keyhole_rollout::{ExitStatus, Phase};
+use keyhole_rollout::{ExitStatus, Phase, ReplicaState};
 use keyhole_state::problems::{ProblemKind, Symptom};
-use keyhole_state::{Command, Finding, FindingKind, Platform, RolloutUpdate, StepState};
+use keyhole_state::{Command, Finding, FindingKind, Platform, RolloutUpdate};
 
 use crate::world::{Value, World, secret, service};
 
@@ -24,18 +24,33 @@ fn late_rollout(level: u32, value: Value) -> World {
 }
 
 #[test]
-fn only_level_5_stores_the_states() {
-    let stored = [StepState::Ordered, StepState::Started, StepState::Failed].map(Some);
-    for (level, expected) in [(4, &[None][..]), (5, &stored)] {
+fn from_level_5_a_step_that_has_passed_stays_so_while_its_node_is_silent() {
+    for (level, orders) in [(4, 2), (5, 3)] {
         let mut world = World::at_level(level, Platform::Unit, "restart");
-        world.rotate(Value::ExitsAfter(3));
-        let mut states = Vec::new();
-        for _ in 0..10 {
+        world.update(|spec| spec.update.parallelism = Some(2));
+        world.rotate(Value::Good);
+        world.wait(5);
+        // The other step of the batch takes longer.
+        world.restart(1);
+        while world.report(|report| report.assessment.healthy) == Some(0) {
             world.wait(1);
-            states.push(world.rollout().unwrap().progress.steps[0].state);
         }
-        states.dedup();
-        assert_eq!(states, expected);
+        world.cut_power(FIRST);
+        world.wait(60);
+        assert_eq!(world.orders.len(), orders, "level {level}");
+    }
+}
+
+#[test]
+fn every_broken_step_of_a_batch_is_shown_as_failed() {
+    let mut world = World::new(Platform::Unit, "restart");
+    world.has_restart_policy = true;
+    world.update(|spec| spec.update.parallelism = Some(2));
+    world.rotate(Value::ExitsAfter(3));
+    world.wait(10);
+    for _ in 0..10 {
+        world.wait(1);
+        assert_eq!(world.replica_states()[1..], [ReplicaState::Failed; 2]);
     }
 }
 
