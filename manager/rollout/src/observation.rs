@@ -299,9 +299,11 @@ pub struct Exit {
 }
 
 impl Exit {
-    /// A unit whose probe fails may exit with 0. Only its restart policy tells that from a success.
-    pub(crate) fn is_failure(&self) -> bool {
-        self.status.is_error() || (self.is_restarted && self.status != ExitStatus::Stopped)
+    /// Whether its unit or container stays down without an order: after an error, or because its restart
+    /// policy has given up.
+    pub(crate) fn needs_start(&self) -> bool {
+        let is_given_up = self.is_restarted && self.status != ExitStatus::Stopped;
+        self.can_start && self.id.has_stable_name() && (self.status.is_error() || is_given_up)
     }
 
     pub(crate) fn has_completed(&self) -> bool {

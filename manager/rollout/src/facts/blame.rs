@@ -1,4 +1,4 @@
-//! Finds the change against which a run counts, if it fails.
+//! Says which exits are crashes, and finds the change against which a run counts if it fails.
 //!
 //! Invariant: a run counts only against a change whose files it has received. Its [`Receipt`] says
 //! which those are.
@@ -9,12 +9,21 @@ use keyhole_domain::{TaskId, Timestamp, ValueKey};
 use keyhole_state::{ChangedSecret, RolloutChange};
 
 use super::poll::Poll;
-use crate::observation::{Exit, Receipt};
+use crate::observation::{Exit, ExitStatus, Receipt};
 
 /// A fault within this time of getting a change counts against the change.
 pub const WATCH_PERIOD: Duration = Duration::from_secs(600);
 /// This many exits count as a crash loop.
 pub(super) const REPEATED_EXITS: usize = 3;
+
+/// An exit with an error is a crash. A unit whose probe fails may exit with 0 or SIGTERM, so these
+/// count once a restart policy has had to start the replica three times.
+pub(super) fn is_crash(poll: Poll<'_>, exit: &Exit) -> bool {
+    let in_slot = poll.observed.exits.iter().filter(|other| other.id.is_same_slot(&exit.id));
+    let rounds = in_slot.filter(|other| other.is_restarted);
+    let may_be_round = exit.is_restarted && exit.status != ExitStatus::Stopped;
+    exit.status.is_error() || (may_be_round && rounds.count() >= REPEATED_EXITS)
+}
 
 /// Whether a run has started before the end of the watch. A later one says nothing about the change.
 pub(super) fn is_watched(poll: Poll<'_>, started_at: Timestamp) -> bool {

@@ -8,7 +8,7 @@ use std::time::Duration;
 use keyhole_domain::Timestamp;
 use keyhole_state::{FindingKind, Platform, ReplicaRef, RolloutProgress, ServiceFailure};
 
-use super::blame::REPEATED_EXITS;
+use super::blame::{REPEATED_EXITS, is_crash};
 use super::faults::{Fault, enclosing_unit, exit_fault};
 use super::poll::Poll;
 use super::replica::{Condition, ReplicaFacts, Replicas};
@@ -57,7 +57,7 @@ pub(super) fn track(
 fn was_crashing_before(poll: Poll<'_>, fault: &Fault) -> bool {
     let slot = &fault.finding.replica;
     let earlier_crashes = poll.observed.exits.iter().filter(|exit| {
-        exit.status.is_error()
+        is_crash(poll, exit)
             && !exit.receipt.includes(&fault.change)
             && exit.id.platform == slot.platform
             && (!slot.has_stable_name() || exit.id.is_same_slot(slot))
@@ -145,7 +145,7 @@ fn has_recovered(poll: Poll<'_>, replicas: &Replicas, failure: &ServiceFailure) 
 
 fn last_crash(poll: Poll<'_>) -> Option<Timestamp> {
     let exits = poll.observed.exits.iter();
-    let crashes = exits.filter(|exit| exit.status.is_error() || exit_fault(poll, exit).is_some());
+    let crashes = exits.filter(|exit| is_crash(poll, exit) || exit_fault(poll, exit).is_some());
     crashes.map(|exit| exit.at).max()
 }
 

@@ -5,7 +5,7 @@ use std::time::Duration;
 use keyhole_domain::Timestamp;
 use keyhole_state::{Finding, FindingKind, ReplicaRef};
 
-use super::blame::{REPEATED_EXITS, suspect};
+use super::blame::{REPEATED_EXITS, is_crash, suspect};
 use super::failure::CRASH_LOOP_PERIOD;
 use super::poll::Poll;
 use super::replica::Replicas;
@@ -34,17 +34,17 @@ pub(super) fn failure(
         return replica.status.finding().cloned();
     }
 
-    let crashes = Vec::from_iter(poll.observed.exits.iter().filter(|exit| {
-        exit.is_failure()
-            && poll.is_restartable(&exit.id)
+    let exits = Vec::from_iter(poll.observed.exits.iter().filter(|exit| {
+        poll.is_restartable(&exit.id)
             && exit.at > judged_until
             && suspect(poll, exit) == Some(&poll.rollout.change)
     }));
-    let recent = crashes.iter().filter(|exit| poll.observed.now.since(exit.at) < CRASH_LOOP_PERIOD);
-    let is_loop = recent.count() >= REPEATED_EXITS;
-    let down = crashes.iter().filter(|exit| match replicas.in_slot(&exit.id) {
-        Some(replica) => is_loop && replica.status != Status::Passed,
-        None => is_loop || (exit.can_start && exit.id.has_stable_name()),
+    let recent = exits.iter().filter(|exit| poll.observed.now.since(exit.at) < CRASH_LOOP_PERIOD);
+    let crashes = Vec::from_iter(recent.filter(|exit| is_crash(poll, exit)));
+    let is_in_loop = |exit| is_crash(poll, exit) && crashes.len() >= REPEATED_EXITS;
+    let down = exits.iter().filter(|exit| match replicas.in_slot(&exit.id) {
+        Some(replica) => is_in_loop(exit) && replica.status != Status::Passed,
+        None => is_in_loop(exit) || exit.needs_start(),
     });
     let exit = down.max_by_key(|exit| exit.at)?;
     Some(finding(&exit.id, FindingKind::Crashed, Some(&exit.status.to_string())))

@@ -5,7 +5,7 @@ use std::time::Duration;
 use keyhole_domain::{OnRotate, Timestamp, min_level};
 use keyhole_state::{Finding, FindingKind, Platform, ReplicaRef, RolloutChange};
 
-use super::blame::{REPEATED_EXITS, WATCH_PERIOD, is_watched, received_changes, suspect};
+use super::blame::{REPEATED_EXITS, WATCH_PERIOD, is_crash, is_watched, received_changes, suspect};
 use super::poll::Poll;
 use super::replica::{ReplicaFacts, Replicas};
 use super::workers;
@@ -192,7 +192,7 @@ pub(super) fn enclosing_unit<'a>(poll: Poll<'a>, fault: &Fault) -> Option<&'a Re
 }
 
 pub(super) fn longest_crashed_run(poll: Poll<'_>) -> Duration {
-    let crashes = poll.observed.exits.iter().filter(|exit| exit.is_failure());
+    let crashes = poll.observed.exits.iter().filter(|exit| is_crash(poll, exit));
     let with_change = crashes.filter(|exit| exit.receipt.includes(&poll.rollout.change));
     let lives = with_change.map(|exit| exit.at.since(exit.started_at.max(exit.receipt.at)));
     lives.max().unwrap_or_default()

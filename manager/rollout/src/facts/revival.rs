@@ -38,10 +38,10 @@ fn is_left_down(poll: Poll<'_>, exit: &Exit) -> bool {
     }
 }
 
-/// One such exit is no fault yet, but systemd may give the unit up before there are three.
+/// One exit with 0 is no fault yet, but systemd may give the unit up before there are three.
 fn has_failed_in_fallback(poll: Poll<'_>, exit: &Exit) -> bool {
     let earlier = suspect(poll, exit).filter(|change| **change != poll.rollout.change);
-    exit.is_failure() && earlier.is_some_and(|change| change.is_fallback || poll.is_in_fallback())
+    exit.needs_start() && earlier.is_some_and(|change| change.is_fallback || poll.is_in_fallback())
 }
 
 /// A node that was offline may report a crash only after several further changes.

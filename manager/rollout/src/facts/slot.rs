@@ -10,10 +10,10 @@ use std::collections::BTreeMap;
 
 use keyhole_state::{Platform, ReplicaRef, ServiceFailure, Step};
 
-use super::blame::suspect;
+use super::blame::{is_crash, suspect};
 use super::poll::Poll;
 use super::replica::{ReplicaFacts, Replicas};
-use crate::observation::{Exit, ExitStatus};
+use crate::observation::Exit;
 
 /// The place of a replica that has exited.
 pub(crate) struct Slot {
@@ -81,9 +81,7 @@ fn describe(
         is_restartable: poll.is_restartable(run),
         last_exit: exit.map(|exit| exit.status.to_string()),
         can_start: is_last && exit.is_some_and(|exit| exit.can_start),
-        has_crashed: exit.is_some_and(|exit| {
-            !matches!(exit.status, ExitStatus::Code(0) | ExitStatus::Stopped | ExitStatus::Unknown)
-        }),
+        has_crashed: exit.is_some_and(|exit| is_crash(poll, exit)),
         is_suspect: run.platform == Platform::Unit
             && exit.is_some_and(|exit| suspect(poll, exit).is_some()),
     }

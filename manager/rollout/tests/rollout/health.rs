@@ -1,7 +1,7 @@
 //! What counts as evidence for a change, and against it.
 
 use keyhole_domain::{ValueKey, Version};
-use keyhole_rollout::{ExitStatus, Phase};
+use keyhole_rollout::{ExitStatus, Phase, ReplicaState};
 use keyhole_state::Platform;
 use keyhole_state::problems::ProblemKind;
 
@@ -156,5 +156,20 @@ fn replicas_in_a_restart_loop_are_listed_in_every_round() {
         world.wait(1);
         let text = world.problem(ProblemKind::TasksFailing).unwrap().text;
         assert!(["host1", "host2", "host3"].iter().all(|host| text.contains(host)), "{text}");
+    }
+}
+
+#[test]
+fn only_a_crash_shows_a_replica_as_failed() {
+    let sigterm = ExitStatus::Signal(15);
+    for (status, failed) in [(ExitStatus::Code(1), 1), (ExitStatus::Code(0), 0), (sigterm, 0)] {
+        let mut world = World::new(Platform::Unit, "restart");
+        world.rotate(Value::Good);
+        world.wait(60);
+        world.stop(0, status);
+        world.wait(1);
+        let states = world.replica_states();
+        let count = states.iter().filter(|state| **state == ReplicaState::Failed).count();
+        assert_eq!(count, failed, "{status}");
     }
 }
