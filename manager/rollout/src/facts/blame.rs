@@ -6,7 +6,7 @@
 use std::time::Duration;
 
 use keyhole_domain::{TaskId, Timestamp, ValueKey};
-use keyhole_state::{ChangedSecret, RolloutChange};
+use keyhole_state::{ChangedSecret, ReplicaRef, RolloutChange};
 
 use super::poll::Poll;
 use crate::observation::{Exit, ExitStatus, Receipt};
@@ -15,6 +15,8 @@ use crate::observation::{Exit, ExitStatus, Receipt};
 pub const WATCH_PERIOD: Duration = Duration::from_secs(600);
 /// This many exits count as a crash loop.
 pub(super) const REPEATED_EXITS: usize = 3;
+/// The exits of a crash loop are this close together.
+pub(super) const CRASH_LOOP_PERIOD: Duration = Duration::from_secs(60);
 
 /// An exit with an error is a crash. A unit whose probe fails may exit with 0 or SIGTERM, so these
 /// count once a restart policy has had to start the replica three times.
@@ -23,6 +25,17 @@ pub(super) fn is_crash(poll: Poll<'_>, exit: &Exit) -> bool {
     let rounds = in_slot.filter(|other| other.is_restarted);
     let may_be_round = exit.is_restarted && exit.status != ExitStatus::Stopped;
     exit.status.is_error() || (may_be_round && rounds.count() >= REPEATED_EXITS)
+}
+
+/// Whether these crashes include a crash loop of one replica. Where each run has a new name, any crash
+/// on the same platform may be that replica's.
+pub(super) fn is_crash_loop<'a>(
+    slot: &ReplicaRef,
+    crashes: impl Iterator<Item = &'a Exit>,
+) -> bool {
+    let alike = crashes.filter(|exit| exit.id.platform == slot.platform);
+    let own = alike.filter(|exit| !slot.has_stable_name() || exit.id.is_same_slot(slot));
+    own.count() >= REPEATED_EXITS
 }
 
 /// Whether a run has started before the end of the watch. A later one says nothing about the change.

@@ -8,7 +8,7 @@ use std::time::Duration;
 use keyhole_domain::Timestamp;
 use keyhole_state::{FindingKind, Platform, ReplicaRef, RolloutProgress, ServiceFailure};
 
-use super::blame::{REPEATED_EXITS, is_crash};
+use super::blame::{CRASH_LOOP_PERIOD, is_crash, is_crash_loop};
 use super::faults::{Fault, enclosing_unit, exit_fault};
 use super::poll::Poll;
 use super::replica::{Condition, ReplicaFacts, Replicas};
@@ -18,8 +18,6 @@ use crate::observation::ExitStatus;
 
 /// A failure is over when the service has been healthy for this long.
 pub(crate) const RECOVERY_PERIOD: Duration = Duration::from_secs(60);
-/// The exits of a crash loop are this close together.
-pub(super) const CRASH_LOOP_PERIOD: Duration = Duration::from_secs(60);
 /// This bounds the size of a rollout's row.
 const MAX_LOST: usize = 1024;
 
@@ -55,16 +53,13 @@ pub(super) fn track(
 
 /// A change has not caused a crash loop that was under way just before it.
 fn was_crashing_before(poll: Poll<'_>, fault: &Fault) -> bool {
-    let slot = &fault.finding.replica;
     let earlier_crashes = poll.observed.exits.iter().filter(|exit| {
         is_crash(poll, exit)
             && !exit.receipt.includes(&fault.change)
-            && exit.id.platform == slot.platform
-            && (!slot.has_stable_name() || exit.id.is_same_slot(slot))
             && exit.at <= fault.started_at
             && fault.change.at.since(exit.at) < CRASH_LOOP_PERIOD
     });
-    earlier_crashes.count() >= REPEATED_EXITS
+    is_crash_loop(&fault.finding.replica, earlier_crashes)
 }
 
 fn record(poll: Poll<'_>, fault: &Fault, failure: &mut Option<ServiceFailure>) {

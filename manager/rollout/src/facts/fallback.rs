@@ -5,8 +5,7 @@ use std::time::Duration;
 use keyhole_domain::Timestamp;
 use keyhole_state::{Finding, FindingKind, ReplicaRef};
 
-use super::blame::{REPEATED_EXITS, is_crash, suspect};
-use super::failure::CRASH_LOOP_PERIOD;
+use super::blame::{CRASH_LOOP_PERIOD, is_crash, is_crash_loop, suspect};
 use super::poll::Poll;
 use super::replica::Replicas;
 use crate::status::{Status, finding};
@@ -40,11 +39,13 @@ pub(super) fn failure(
             && suspect(poll, exit) == Some(&poll.rollout.change)
     }));
     let recent = exits.iter().filter(|exit| poll.observed.now.since(exit.at) < CRASH_LOOP_PERIOD);
-    let crashes = Vec::from_iter(recent.filter(|exit| is_crash(poll, exit)));
-    let is_in_loop = |exit| is_crash(poll, exit) && crashes.len() >= REPEATED_EXITS;
-    let down = exits.iter().filter(|exit| match replicas.in_slot(&exit.id) {
-        Some(replica) => is_in_loop(exit) && replica.status != Status::Passed,
-        None => is_in_loop(exit) || exit.needs_start(),
+    let crashes = recent.copied().filter(|exit| is_crash(poll, exit));
+    let down = exits.iter().filter(|exit| {
+        let is_in_loop = is_crash(poll, exit) && is_crash_loop(&exit.id, crashes.clone());
+        match replicas.in_slot(&exit.id) {
+            Some(replica) => is_in_loop && replica.status != Status::Passed,
+            None => is_in_loop || exit.needs_start(),
+        }
     });
     let exit = down.max_by_key(|exit| exit.at)?;
     Some(finding(&exit.id, FindingKind::Crashed, Some(&exit.status.to_string())))

@@ -275,6 +275,23 @@ fn attempts_become_rare_while_neither_version_works() {
     assert_eq!(world.serving(), [version(1); 3]);
 }
 
+#[test]
+fn one_crash_of_each_replica_is_no_crash_loop() {
+    for (replicas, has_attempt) in [([0, 1, 2], false), ([0, 0, 0], true)] {
+        let mut world = fallen_back();
+        world.has_restart_policy = true;
+        // A crash counts against the older versions only if the run has read them since the fallback.
+        (0..3).for_each(|replica| world.restart(replica));
+        world.wait(100);
+        for replica in replicas {
+            world.stop(replica, ExitStatus::Code(1));
+            world.restart(replica);
+            world.wait(1);
+        }
+        assert_eq!(world.rollout().unwrap().attempt.is_some(), has_attempt, "{replicas:?}");
+    }
+}
+
 /// Otherwise a rotation right after the wait would fall back to the version that no longer works.
 #[test]
 fn a_poll_that_overlaps_the_end_of_an_attempt_reports_no_success() {
