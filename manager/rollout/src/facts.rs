@@ -76,7 +76,7 @@ pub(crate) struct Facts<'a> {
     pub(crate) longest_crashed_run: Duration,
     /// Whether a replica has taken the change by a signal or reload, and has passed.
     pub(crate) has_notification_passed: bool,
-    /// During a fallback, a replica that is down although it has the older versions.
+    /// During a fallback, a replica that fails although it has the older versions.
     pub(crate) fallback_failure: Option<Finding>,
     /// During an attempt, its replica, once that has proven the current versions.
     pub(crate) attempt_witness: Option<ReplicaRef>,

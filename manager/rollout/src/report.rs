@@ -255,8 +255,9 @@ impl<'a> Report<'a> {
         Some(replica.condition)
     }
 
-    /// Every replica that is down. One in a restart loop may be starting, or may even look healthy.
-    fn down_replicas(&self) -> Vec<&ReplicaRef> {
+    /// Every replica that is unhealthy, or has exited and not passed since. One in a restart loop may be
+    /// starting, or may even look healthy.
+    fn failing_replicas(&self) -> Vec<&ReplicaRef> {
         let Facts { replicas, lost, exited, .. } = &self.facts;
         let mut down = Vec::from_iter(lost.iter().filter_map(|slot| match &slot.occupant {
             Some(replica) => (replica.status != Status::Passed).then_some(&replica.id),
@@ -272,7 +273,7 @@ impl<'a> Report<'a> {
 
     /// Describes a cause, and lists the other replicas that are down.
     fn describe_failure(&self, cause: &Finding) -> String {
-        let down = self.down_replicas();
+        let down = self.failing_replicas();
         match self.list(down.into_iter().filter(|slot| !slot.is_same_slot(&cause.replica))) {
             Some(list) => format!("{}; also down: {list}", self.describe(cause)),
             None => self.describe(cause),

@@ -13,7 +13,7 @@ use crate::status::{Status, finding};
 /// A check that fails for a shorter time is no reason to try a value that has failed.
 const UNHEALTHY_DELAY: Duration = Duration::from_secs(10);
 
-/// A replica that is down although it has the older versions. One crash is not enough if a restart
+/// A replica that fails although it has the older versions. One crash is not enough if a restart
 /// policy brings the replica back.
 pub(super) fn failure(
     poll: Poll<'_>,
@@ -40,14 +40,14 @@ pub(super) fn failure(
     }));
     let recent = exits.iter().filter(|exit| poll.observed.now.since(exit.at) < CRASH_LOOP_PERIOD);
     let crashes = recent.copied().filter(|exit| is_crash(poll, exit));
-    let down = exits.iter().filter(|exit| {
+    let failing = exits.iter().filter(|exit| {
         let is_in_loop = is_crash(poll, exit) && is_crash_loop(&exit.id, crashes.clone());
         match replicas.in_slot(&exit.id) {
             Some(replica) => is_in_loop && replica.status != Status::Passed,
             None => is_in_loop || exit.needs_start(),
         }
     });
-    let exit = down.max_by_key(|exit| exit.at)?;
+    let exit = failing.max_by_key(|exit| exit.at)?;
     Some(finding(&exit.id, FindingKind::Crashed, Some(&exit.status.to_string())))
 }
 

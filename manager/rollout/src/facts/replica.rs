@@ -154,10 +154,6 @@ impl ReplicaFacts {
         matches!(self.condition, Condition::Unhealthy | Condition::Down)
     }
 
-    pub(crate) fn is_reported_healthy(&self) -> bool {
-        self.report.health == Health::Healthy
-    }
-
     /// Whether it began before this change, and has not received it since.
     pub(crate) fn has_missed(&self, change: &RolloutChange) -> bool {
         self.report.receipt.began_before(change) && !self.report.receipt.includes(change)

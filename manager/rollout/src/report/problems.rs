@@ -14,7 +14,7 @@ impl Report<'_> {
         // The fallback has a line of its own, which wakes nobody.
         let is_healed = self.facts.rollout.change.is_fallback
             && *phase == Phase::Healthy
-            && self.down_replicas().is_empty();
+            && self.failing_replicas().is_empty();
         let failure = if is_healed { None } else { progress.failure.as_ref() };
         let mut problems = Vec::from_iter(failure.map(|failure| self.failure_problem(failure)));
         let has_steps = !progress.steps.is_empty();

@@ -59,7 +59,9 @@ impl Report<'_> {
                 _ if broken.iter().any(|entry| entry.step.replica == step.replica) => {
                     ReplicaState::Failed
                 }
-                Occupant::Successor(new) if new.is_reported_healthy() && !new.has_read => {
+                Occupant::Successor(new)
+                    if new.condition == Condition::Healthy && !new.has_read =>
+                {
                     ReplicaState::Monitored
                 }
                 Occupant::Successor(_) => continue,

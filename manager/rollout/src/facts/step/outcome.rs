@@ -6,8 +6,8 @@ use std::time::Duration;
 use keyhole_state::{FindingKind, Platform, Step};
 
 use crate::facts::poll::Poll;
-use crate::facts::replica::{ReplicaFacts, Replicas};
-use crate::observation::{Exit, ExitStatus, Health};
+use crate::facts::replica::{Condition, ReplicaFacts, Replicas};
+use crate::observation::{Exit, ExitStatus};
 use crate::status::{Status, finding};
 
 /// The status of a step in whose slot another run has started.
@@ -18,7 +18,7 @@ pub(super) fn with_successor(
     successor: &ReplicaFacts,
 ) -> Status {
     let report = &successor.report;
-    let is_healthy = report.health == Health::Healthy;
+    let is_healthy = successor.condition == Condition::Healthy;
     let read_timeout = replicas.read_timeout(step.first_read_millis.map(Duration::from_millis));
     // A pod that restarts in place keeps its task, which is outdated until the new run has read.
     let is_in_place =

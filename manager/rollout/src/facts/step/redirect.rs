@@ -10,7 +10,7 @@ use keyhole_state::{Platform, Step};
 use super::outcome::exit_with_older_files;
 use crate::facts::order::order;
 use crate::facts::poll::Poll;
-use crate::facts::replica::{ReplicaFacts, Replicas};
+use crate::facts::replica::{Condition, ReplicaFacts, Replicas};
 use crate::facts::slot::Occupant;
 use crate::observation::{Health, Replica};
 
@@ -28,9 +28,8 @@ pub(super) fn better_order(
     }
     if step.is_for_earlier_change(poll.rollout) {
         // A crashed pod holds no version, but its kubelet may wait five minutes to try the new one.
-        let crashed = occupant.replica().filter(|pod| {
-            pod.id.platform == Platform::Pod && pod.report.health == Health::Unhealthy
-        });
+        let pod = occupant.replica().filter(|replica| replica.id.platform == Platform::Pod);
+        let crashed = pod.filter(|pod| pod.is_unhealthy());
         return stuck_new_pod(poll, replicas, step).or(crashed).map(|pod| pod.order.clone());
     }
     let Occupant::Original(pod) = occupant else { return None };
@@ -49,7 +48,7 @@ fn stuck_new_pod<'a>(
     }
     let siblings = replicas.all.iter().filter(|pod| pod.id.owner == step.replica.owner);
     let mut others = siblings.filter(|pod| pod.id.task != step.replica.task);
-    others.find(|pod| pod.report.health != Health::Healthy || pod.has_failed)
+    others.find(|pod| pod.condition != Condition::Healthy || pod.has_failed)
 }
 
 fn is_eviction_hopeless(Poll { observed, .. }: Poll<'_>, step: &Step, pod: &Replica) -> bool {
@@ -58,7 +57,7 @@ fn is_eviction_hopeless(Poll { observed, .. }: Poll<'_>, step: &Step, pod: &Repl
     if observed.is_held_back(&pod.id) {
         return is_in_place;
     }
-    // A budget also protects the pods that serve nobody, and would keep the repair from them.
+    // A budget also protects the pods that Kubernetes calls unready, and would keep the repair from them.
     let is_protected_in_vain =
         step.refusal.is_some() && matches!(pod.health, Health::Starting | Health::Unhealthy);
     (observed.is_without_pod_rights && is_in_place) || is_protected_in_vain
