@@ -68,26 +68,26 @@ pub(crate) fn decide(facts: &Facts<'_>) -> Assessment {
 
 /// Moves the batch on, and then either pauses the rollout or orders further steps.
 fn advance(facts: &Facts<'_>, progress: &mut RolloutProgress) -> (Phase, Vec<StepFacts>) {
-    let batch::Batch { mut steps, mut obstacles, requeued } = batch::advance(facts, progress);
-    obstacles.extend(obstacles::besides_steps(facts, &steps, progress.active_at));
+    let mut batch = batch::advance(facts, progress);
+    batch.obstacles.extend(obstacles::besides_steps(facts, &batch, progress.active_at));
 
-    let broken = obstacles.iter().find(|status| status.is_broken());
+    let broken = batch.obstacles.iter().find(|status| status.is_broken());
     let fatal = facts.fatal_faults.first().map(|fault| &fault.finding);
-    let cause = fatal.or(broken.and_then(Status::finding));
-    progress.pause = pause::decide(facts, cause, !steps.is_empty());
+    let cause = fatal.or(broken.and_then(Status::finding)).cloned();
+    progress.pause = pause::decide(facts, &batch, cause.as_ref());
     // During a pause, these steps only keep their place: no order is carried out.
-    queue::order_requeued(facts, requeued, &mut steps);
-    if progress.pause.is_none() && queue::order_next(facts, obstacles.is_empty(), &mut steps) {
+    queue::order_requeued(facts, &mut batch);
+    if progress.pause.is_none() && queue::order_next(facts, &mut batch) {
         progress.active_at = facts.now;
     }
-    progress.steps = steps.iter().map(|entry| entry.step.clone()).collect();
+    progress.steps = batch.steps.iter().map(|entry| entry.step.clone()).collect();
 
-    let phase = match progress.pause.as_ref().or(cause) {
-        Some(cause) => Phase::Failed(cause.clone()),
-        None => phase::without_failure(facts, &obstacles, &steps, progress),
+    let phase = match progress.pause.clone().or(cause) {
+        Some(cause) => Phase::Failed(cause),
+        None => phase::decide(facts, &batch, progress),
     };
     fallback::record_proof(facts, &phase, progress);
-    (phase, steps)
+    (phase, batch.steps)
 }
 
 /// Whether anything is left to do or to watch, apart from the service's first run.

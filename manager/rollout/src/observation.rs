@@ -75,10 +75,8 @@ impl Observation {
     /// Whether only this pod serves, although its owner wants several. That can become true after its
     /// restart has been recorded.
     pub fn is_last_serving(&self, pod: &ReplicaRef) -> bool {
-        let serving = self
-            .replicas
-            .iter()
-            .filter(|other| other.id.owner == pod.owner && other.health == Health::Healthy);
+        let siblings = self.replicas.iter().filter(|other| other.id.owner == pod.owner);
+        let serving = siblings.filter(|other| other.health == Health::Healthy);
         self.owner(pod).is_some_and(|(_, owner)| owner.wanted > 1 && owner.unobserved == 0)
             && serving.map(|other| other.id.task).eq([pod.task])
     }

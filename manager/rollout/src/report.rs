@@ -165,8 +165,8 @@ impl<'a> Report<'a> {
             state.tasks_of_node(**node).running().any(|task| task.service == service.id)
         });
         if let Some(node) = offline.map(|node| self.hostname(*node)) {
-            notes
-                .push(format!("node {node} is offline, so its tasks are skipped until it is back"));
+            let note = format!("node {node} is offline, so its tasks are skipped until it is back");
+            notes.push(note);
         } else if is_in_project(service)
             && self.facts.replicas.all.is_empty()
             && self.assessment.phase == Phase::Healthy

@@ -14,7 +14,7 @@ pub(super) const MAX_BATCH: usize = 1024;
 #[derive(Default)]
 pub(super) struct Batch {
     pub(super) steps: Vec<StepFacts>,
-    /// The statuses of the steps that have not passed.
+    /// The statuses of the steps and other replicas that are awaited.
     pub(super) obstacles: Vec<Status>,
     /// The steps that have ended, each with the replica that needs another.
     pub(super) requeued: Vec<(StepFacts, ReplicaFacts)>,

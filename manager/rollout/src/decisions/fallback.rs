@@ -43,7 +43,7 @@ pub(super) fn decide(
     steps: &[StepFacts],
 ) -> Option<(FallbackDecision, Finding)> {
     if let Some(attempt) = &facts.rollout.attempt {
-        return judge_attempt(facts, facts.service.fallback.as_deref()?, attempt);
+        return judge_attempt(facts, attempt);
     }
     let is_wanted = match facts.service.spec.update.failure_action {
         Some(action) => action == FailureAction::Rollback,
@@ -112,11 +112,8 @@ fn reason_for_attempt(
     facts.fallback_failure.clone().or(failed_start)
 }
 
-fn judge_attempt(
-    facts: &Facts<'_>,
-    fallback: &Fallback,
-    attempt: &Attempt,
-) -> Option<(FallbackDecision, Finding)> {
+fn judge_attempt(facts: &Facts<'_>, attempt: &Attempt) -> Option<(FallbackDecision, Finding)> {
+    let fallback = facts.service.fallback.as_deref()?;
     if let Some(witness) = &facts.attempt_witness {
         return Some((FallbackDecision::End, finding(witness, FindingKind::Monitored, None)));
     }

@@ -7,6 +7,7 @@ use std::time::Duration;
 use keyhole_domain::Timestamp;
 use keyhole_state::{Finding, FindingKind, RolloutProgress};
 
+use super::batch::Batch;
 use crate::facts::{Condition, Facts, ReplicaFacts, Slot, StepFacts, UNHEALTHY_TIMEOUT};
 use crate::status::{Status, finding};
 
@@ -17,15 +18,11 @@ const RESTART_MARGIN: Duration = Duration::from_secs(10);
 
 /// The statuses of the replicas that have not passed, and are awaited although they may have no step.
 /// `active_at` is when the change arrived, or a batch began or ended.
-pub(super) fn besides_steps(
-    facts: &Facts<'_>,
-    steps: &[StepFacts],
-    active_at: Timestamp,
-) -> Vec<Status> {
+pub(super) fn besides_steps(facts: &Facts<'_>, batch: &Batch, active_at: Timestamp) -> Vec<Status> {
     let mut obstacles = Vec::from_iter(outage(facts).map(|replica| replica.status.clone()));
     obstacles.extend(facts.lost.iter().map(|slot| match &slot.occupant {
         Some(replica) => replica.status.clone(),
-        None => still_lost(facts, slot, steps),
+        None => still_lost(facts, slot, &batch.steps),
     }));
 
     let are_restarts_due = facts.service.spec.restarts() && facts.replicas.is_any_pending();
@@ -33,7 +30,7 @@ pub(super) fn besides_steps(
         let is_awaited = if replica.has_change() {
             is_awaited_with_change(replica, active_at)
         } else {
-            are_restarts_due && may_be_out_of_service(replica, steps)
+            are_restarts_due && may_be_out_of_service(replica, &batch.steps)
         };
         if is_awaited {
             obstacles.push(replica.status.clone());

@@ -5,14 +5,12 @@
 
 use keyhole_state::Finding;
 
+use super::batch::Batch;
 use crate::facts::{Facts, RECOVERY_PERIOD};
 
 /// Returns the reason for the pause. `cause` is a failure that this poll shows.
-pub(super) fn decide(
-    facts: &Facts<'_>,
-    cause: Option<&Finding>,
-    has_steps: bool,
-) -> Option<Finding> {
+pub(super) fn decide(facts: &Facts<'_>, batch: &Batch, cause: Option<&Finding>) -> Option<Finding> {
+    let has_steps = !batch.steps.is_empty();
     let mut pause = facts.history.pause.clone();
     if cause.is_none() && !has_steps && has_outlasted_failures(facts) {
         pause = None;

@@ -3,8 +3,9 @@
 use keyhole_domain::NodeId;
 use keyhole_state::{Finding, FindingKind, Mismatch, RolloutProgress};
 
+use super::batch::Batch;
 use super::obstacles::is_late;
-use crate::facts::{Facts, StepFacts};
+use crate::facts::Facts;
 use crate::status::{Status, finding};
 
 /// The status of the latest change.
@@ -29,13 +30,9 @@ pub enum Phase {
     Idle,
 }
 
-pub(super) fn without_failure(
-    facts: &Facts<'_>,
-    obstacles: &[Status],
-    steps: &[StepFacts],
-    progress: &RolloutProgress,
-) -> Phase {
-    let mut findings = Vec::from_iter(obstacles.iter().filter_map(Status::finding));
+/// The phase of a rollout in which nothing is broken.
+pub(super) fn decide(facts: &Facts<'_>, batch: &Batch, progress: &RolloutProgress) -> Phase {
+    let mut findings = Vec::from_iter(batch.obstacles.iter().filter_map(Status::finding));
     findings.sort_by_key(|finding| finding.kind);
     if let Some(&obstacle) = findings.iter().find(|obstacle| is_late(facts, obstacle, progress)) {
         Phase::Late(obstacle.clone())
@@ -43,7 +40,7 @@ pub(super) fn without_failure(
         Phase::Unanswered(*node)
     } else if let Some(&obstacle) = findings.first() {
         Phase::Waiting(obstacle.clone())
-    } else if let Some(new) = steps.first() {
+    } else if let Some(new) = batch.steps.first() {
         Phase::Waiting(finding(&new.step.replica, FindingKind::Stopping, None))
     } else if let Some(refusal) = refused_notification(facts) {
         Phase::Failed(refusal)

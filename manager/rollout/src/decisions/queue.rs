@@ -8,7 +8,7 @@ use std::collections::BTreeSet;
 
 use keyhole_state::FindingKind;
 
-use super::batch::MAX_BATCH;
+use super::batch::{Batch, MAX_BATCH};
 use crate::facts::{Condition, Facts, ReplicaFacts, StepFacts};
 use crate::status::{Status, finding};
 
@@ -16,14 +16,11 @@ type Queue<'a> = Vec<&'a ReplicaFacts>;
 
 /// Gives new steps to the replicas that have just had one, so that a second bad value hits no others.
 /// The batch may have been larger than it may be now, as after `rotate --now`.
-pub(super) fn order_requeued(
-    facts: &Facts<'_>,
-    requeued: Vec<(StepFacts, ReplicaFacts)>,
-    steps: &mut Vec<StepFacts>,
-) {
+pub(super) fn order_requeued(facts: &Facts<'_>, batch: &mut Batch) {
+    let Batch { steps, requeued, .. } = batch;
     let spec = &facts.service.spec;
     let (at_once, mut serving): (Vec<_>, Vec<_>) =
-        requeued.into_iter().partition(|(_, replica)| match replica.condition {
+        requeued.drain(..).partition(|(_, replica)| match replica.condition {
             _ if facts.rollout.change.is_urgent => true,
             Condition::Unhealthy | Condition::Down => true,
             // During a reload, it still serves.
@@ -50,25 +47,20 @@ pub(super) fn order_requeued(
     steps.extend(serving.into_iter().map(|(old, _)| old));
 }
 
-/// Adds the next replicas to the batch, and returns whether there were any. `is_unobstructed` means that
-/// no replica is awaited.
-pub(super) fn order_next(
-    facts: &Facts<'_>,
-    is_unobstructed: bool,
-    steps: &mut Vec<StepFacts>,
-) -> bool {
+/// Adds the next replicas to the batch, and returns whether there were any.
+pub(super) fn order_next(facts: &Facts<'_>, batch: &mut Batch) -> bool {
     // A container with several volumes is several tasks, and restarts once.
-    let occupants = steps.iter().flat_map(|entry| &entry.occupant);
+    let occupants = batch.steps.iter().flat_map(|entry| &entry.occupant);
     let mut covered = BTreeSet::from_iter(occupants.map(|replica| replica.id.slot()));
     let queue =
         facts.replicas.pending().filter(|replica| covered.insert(replica.id.slot())).collect();
     let mut next = if facts.service.spec.restarts() {
-        next_restarts(facts, queue, is_unobstructed, !steps.is_empty())
+        next_restarts(facts, queue, batch)
     } else {
-        next_notifications(facts, queue, !steps.is_empty())
+        next_notifications(facts, queue, batch)
     };
-    next.truncate(MAX_BATCH.saturating_sub(steps.len()));
-    steps.extend(next.iter().map(|replica| new_step(replica)));
+    next.truncate(MAX_BATCH.saturating_sub(batch.steps.len()));
+    batch.steps.extend(next.iter().map(|replica| new_step(replica)));
     !next.is_empty()
 }
 
@@ -78,24 +70,20 @@ pub(super) fn order_next(
 /// 2. A batch of unhealthy replicas, which may still serve.
 /// 3. A batch of healthy replicas, if no replica is awaited.
 /// 4. A batch of replicas that are starting, because they may hang on their old version.
-fn next_restarts<'a>(
-    facts: &Facts<'_>,
-    mut queue: Queue<'a>,
-    is_unobstructed: bool,
-    has_steps: bool,
-) -> Queue<'a> {
+fn next_restarts<'a>(facts: &Facts<'_>, mut queue: Queue<'a>, batch: &Batch) -> Queue<'a> {
     if facts.rollout.change.is_urgent {
         queue.retain(|replica| replica.condition != Condition::Unknown);
         return queue;
     }
-    if has_steps || !facts.unresponsive.is_empty() || queue.iter().copied().any(is_down) {
+    let is_under_way = !batch.steps.is_empty() || !facts.unresponsive.is_empty();
+    if is_under_way || queue.iter().copied().any(is_down) {
         queue.retain(|replica| is_down(replica));
         return queue;
     }
 
     let next = if queue.iter().any(|replica| replica.condition == Condition::Unhealthy) {
         Condition::Unhealthy
-    } else if is_unobstructed {
+    } else if batch.obstacles.is_empty() {
         Condition::Healthy
     } else {
         Condition::Starting
@@ -108,7 +96,7 @@ fn next_restarts<'a>(
 }
 
 /// A notified replica keeps running, so one success is enough to notify all others together.
-fn next_notifications<'a>(facts: &Facts<'_>, mut queue: Queue<'a>, has_steps: bool) -> Queue<'a> {
+fn next_notifications<'a>(facts: &Facts<'_>, mut queue: Queue<'a>, batch: &Batch) -> Queue<'a> {
     if facts.rollout.change.is_urgent {
         return queue;
     }
@@ -116,7 +104,7 @@ fn next_notifications<'a>(facts: &Facts<'_>, mut queue: Queue<'a>, has_steps: bo
         queue.retain(|replica| replica.is_canary);
         return queue;
     }
-    if has_steps {
+    if !batch.steps.is_empty() {
         return Vec::new();
     }
     if queue.iter().copied().all(is_down) {

@@ -29,11 +29,8 @@ pub(super) fn is_crash(poll: Poll<'_>, exit: &Exit) -> bool {
 
 /// Whether these crashes include a crash loop of one replica. Where each run has a new name, any crash
 /// on the same platform may be that replica's.
-pub(super) fn is_crash_loop<'a>(
-    slot: &ReplicaRef,
-    crashes: impl Iterator<Item = &'a Exit>,
-) -> bool {
-    let alike = crashes.filter(|exit| exit.id.platform == slot.platform);
+pub(super) fn is_crash_loop(slot: &ReplicaRef, crashes: &[&Exit]) -> bool {
+    let alike = crashes.iter().filter(|exit| exit.id.platform == slot.platform);
     let own = alike.filter(|exit| !slot.has_stable_name() || exit.id.is_same_slot(slot));
     own.count() >= REPEATED_EXITS
 }

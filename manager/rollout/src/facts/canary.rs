@@ -56,11 +56,10 @@ impl<'a> CanaryFacts<'a> {
                 grants.filter(|grant| grant.secret == carrier.id && grant.pinned.is_none());
             let Some(pattern) = unpinned.map(|grant| grant.reads).min() else { continue };
             has_file = true;
-            let reads = reports
-                .get(&node)
-                .and_then(|report| report.answers.get(&carrier.id)?.tasks.get(&task))
-                .filter(|reads| reads.is_checked && reads.files.contains(&Some(version)));
-            let Some(reads) = reads else {
+            let answer = reports.get(&node).and_then(|report| report.answers.get(&carrier.id));
+            let reads = answer.and_then(|answer| answer.tasks.get(&task));
+            let checked = reads.filter(|reads| reads.is_checked);
+            let Some(reads) = checked.filter(|reads| reads.files.contains(&Some(version))) else {
                 facts.are_reads_incomplete = true;
                 continue;
             };

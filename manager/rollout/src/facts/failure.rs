@@ -59,7 +59,7 @@ fn was_crashing_before(poll: Poll<'_>, fault: &Fault) -> bool {
             && exit.at <= fault.started_at
             && fault.change.at.since(exit.at) < CRASH_LOOP_PERIOD
     });
-    is_crash_loop(&fault.finding.replica, earlier_crashes)
+    is_crash_loop(&fault.finding.replica, &Vec::from_iter(earlier_crashes))
 }
 
 fn record(poll: Poll<'_>, fault: &Fault, failure: &mut Option<ServiceFailure>) {

@@ -39,9 +39,9 @@ pub(super) fn failure(
             && suspect(poll, exit) == Some(&poll.rollout.change)
     }));
     let recent = exits.iter().filter(|exit| poll.observed.now.since(exit.at) < CRASH_LOOP_PERIOD);
-    let crashes = recent.copied().filter(|exit| is_crash(poll, exit));
+    let crashes = Vec::from_iter(recent.copied().filter(|exit| is_crash(poll, exit)));
     let failing = exits.iter().filter(|exit| {
-        let is_in_loop = is_crash(poll, exit) && is_crash_loop(&exit.id, crashes.clone());
+        let is_in_loop = is_crash(poll, exit) && is_crash_loop(&exit.id, &crashes);
         match replicas.in_slot(&exit.id) {
             Some(replica) => is_in_loop && replica.status != Status::Passed,
             None => is_in_loop || exit.needs_start(),

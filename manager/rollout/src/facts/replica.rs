@@ -169,9 +169,7 @@ fn describe(
     let Replica { id, health, receipt, has_read, is_outdated, .. } = report;
     let latest = &poll.rollout.change;
     let needs_update = needs_update(poll, report);
-    let is_unhealthy_with_change =
-        *has_read && !needs_update && matches!(health, Health::Starting | Health::Unhealthy);
-    let status = status(poll, report, monitor, is_unhealthy_with_change);
+    let status = status(poll, report, monitor);
     let is_well = status == Status::Passed;
 
     let has_change = receipt.includes(latest) && !needs_update;
@@ -199,7 +197,7 @@ fn describe(
         detail: report.detail.clone(),
         is_checked: report.is_checked,
         stays_unknown: *health == Health::Unknown && report.health_age() > UNKNOWN_TIMEOUT,
-        is_unhealthy_with_change,
+        is_unhealthy_with_change: is_unhealthy_with_change(poll, report),
         unchanged_for: report.unchanged_for(),
         has_passed: is_well && (has_change || is_unread_successor),
         has_proven: is_well && !needs_update && can_prove(poll, report, is_restarting),
@@ -222,15 +220,10 @@ fn condition(poll: Poll<'_>, replica: &Replica) -> Condition {
     }
 }
 
-fn status(
-    poll: Poll<'_>,
-    replica: &Replica,
-    monitor: Duration,
-    is_unhealthy_with_change: bool,
-) -> Status {
+fn status(poll: Poll<'_>, replica: &Replica, monitor: Duration) -> Status {
     let unhealthy = || finding(&replica.id, FindingKind::Unhealthy, replica.detail.as_deref());
     let monitored = |detail| Status::Running(finding(&replica.id, FindingKind::Monitored, detail));
-    if is_unhealthy_with_change && replica.unchanged_for() > UNHEALTHY_TIMEOUT {
+    if is_unhealthy_with_change(poll, replica) && replica.unchanged_for() > UNHEALTHY_TIMEOUT {
         Status::Broken(unhealthy())
     } else if replica.health != Health::Healthy {
         Status::Running(unhealthy())
@@ -244,6 +237,11 @@ fn status(
     } else {
         Status::Passed
     }
+}
+
+fn is_unhealthy_with_change(poll: Poll<'_>, replica: &Replica) -> bool {
+    let is_failing = matches!(replica.health, Health::Starting | Health::Unhealthy);
+    is_failing && replica.has_read && !needs_update(poll, replica)
 }
 
 /// Whether its good health would be evidence for the change. A job may not use what it reads.

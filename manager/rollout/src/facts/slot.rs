@@ -13,7 +13,6 @@ use keyhole_state::{Platform, ReplicaRef, ServiceFailure, Step};
 use super::blame::{is_crash, suspect};
 use super::poll::Poll;
 use super::replica::{ReplicaFacts, Replicas};
-use crate::observation::Exit;
 
 /// The place of a replica that has exited.
 pub(crate) struct Slot {
@@ -58,29 +57,23 @@ pub(super) fn lost(
 ) -> Vec<Slot> {
     let Some(ServiceFailure { lost, since, .. }) = failure else { return Vec::new() };
     let occupants = occupants(poll, replicas, lost.iter().map(|run| (run, *since)));
-    let slots = lost.iter().zip(occupants.into_iter().map(Occupant::replica));
-    slots.map(|(run, now)| describe(poll, run, now, poll.observed.last_exit(run))).collect()
+    lost.iter().zip(occupants).map(|(run, now)| describe(poll, run, now.replica())).collect()
 }
 
 pub(super) fn exited(poll: Poll<'_>, replicas: &Replicas) -> Vec<Slot> {
-    let exits =
-        poll.observed.exits.iter().filter(|exit| exit.can_start && exit.id.has_stable_name());
-    exits.map(|exit| describe(poll, &exit.id, replicas.in_slot(&exit.id), Some(exit))).collect()
+    let startable = poll.observed.exits.iter().filter(|exit| exit.can_start);
+    let runs = startable.map(|exit| &exit.id).filter(|run| run.has_stable_name());
+    runs.map(|run| describe(poll, run, replicas.in_slot(run))).collect()
 }
 
-fn describe(
-    poll: Poll<'_>,
-    run: &ReplicaRef,
-    occupant: Option<&ReplicaFacts>,
-    exit: Option<&Exit>,
-) -> Slot {
-    let is_last = exit.map(|exit| exit.at) == poll.observed.last_exit(run).map(|last| last.at);
+fn describe(poll: Poll<'_>, run: &ReplicaRef, occupant: Option<&ReplicaFacts>) -> Slot {
+    let exit = poll.observed.last_exit(run);
     Slot {
         run: run.clone(),
         occupant: occupant.cloned(),
         is_restartable: poll.is_restartable(run),
         last_exit: exit.map(|exit| exit.status.to_string()),
-        can_start: is_last && exit.is_some_and(|exit| exit.can_start),
+        can_start: exit.is_some_and(|exit| exit.can_start),
         has_crashed: exit.is_some_and(|exit| is_crash(poll, exit)),
         is_suspect: run.platform == Platform::Unit
             && exit.is_some_and(|exit| suspect(poll, exit).is_some()),
