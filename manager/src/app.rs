@@ -265,7 +265,7 @@ async fn start_unlocked(
 
     tracing::info!(%address, socket = %config.socket.display(), cluster = %manager.own.cluster,
         manager = %manager.own.manager, "ready");
-    let supervisor = Supervisor {
+    let components = Components {
         manager,
         metrics_server,
         listeners,
@@ -280,7 +280,7 @@ async fn start_unlocked(
         address,
         socket: config.socket,
         stop: Arc::new(stop),
-        task: tokio::spawn(supervisor.run()),
+        task: tokio::spawn(components.run()),
     })
 }
 
@@ -358,7 +358,7 @@ async fn maintain_audit_log(audit: Arc<AuditLog>) {
 }
 
 /// The tokio tasks of a running manager, and the channels that stop them.
-struct Supervisor {
+struct Components {
     manager: Arc<Manager>,
     metrics_server: MetricsServer,
     listeners: JoinSet<Result<(), StartError>>,
@@ -370,7 +370,7 @@ struct Supervisor {
     stop_reason: watch::Receiver<Option<String>>,
 }
 
-impl Supervisor {
+impl Components {
     async fn run(mut self) -> Result<(), StartError> {
         let result = tokio::select! {
                     () = wait_for_stop(self.stopped.clone()) => Ok(()),
