@@ -18,13 +18,19 @@ pub(super) const REPEATED_EXITS: usize = 3;
 /// The exits of a crash loop are this close together.
 pub(super) const CRASH_LOOP_PERIOD: Duration = Duration::from_secs(60);
 
-/// An exit with an error is a crash. A unit whose probe fails may exit with 0 or SIGTERM, so these
-/// count once a restart policy has had to start the replica three times.
+/// The one definition of a crash, on which faults and crash loops build.
 pub(super) fn is_crash(poll: Poll<'_>, exit: &Exit) -> bool {
+    let is_in_place = suspect(poll, exit).is_some_and(|change| exit.receipt.began_before(change));
     let in_slot = poll.observed.exits.iter().filter(|other| other.id.is_same_slot(&exit.id));
     let rounds = in_slot.filter(|other| other.is_restarted);
-    let may_be_round = exit.is_restarted && exit.status != ExitStatus::Stopped;
-    exit.status.is_error() || (may_be_round && rounds.count() >= REPEATED_EXITS)
+    match exit.status {
+        ExitStatus::Stopped => false,
+        status if status.is_error() => true,
+        // A program that was running before a change has no other reason to exit.
+        ExitStatus::Unknown if is_in_place => true,
+        // A unit whose probe fails exits with 0 or SIGTERM. Only its restart policy tells.
+        _ => exit.is_restarted && rounds.count() >= REPEATED_EXITS,
+    }
 }
 
 /// Whether these crashes include a crash loop of one replica. Where each run has a new name, any crash

@@ -140,6 +140,7 @@ fn has_recovered(poll: Poll<'_>, replicas: &Replicas, failure: &ServiceFailure) 
 
 fn last_crash(poll: Poll<'_>) -> Option<Timestamp> {
     let exits = poll.observed.exits.iter();
+    // The one fault that is no crash is an exit by the SIGINT of `--on-rotate`.
     let crashes = exits.filter(|exit| is_crash(poll, exit) || exit_fault(poll, exit).is_some());
     crashes.map(|exit| exit.at).max()
 }

@@ -73,7 +73,7 @@ pub(super) fn exit_fault(poll: Poll<'_>, exit: &Exit) -> Option<Fault> {
     Some(Fault { finding, is_in_place, change, has_exited: true, started_at, receipt, at })
 }
 
-/// `None` if the exit is harmless.
+/// The kind of fault that an exit is. `None` if it is harmless, or no evidence against the change.
 fn classify(poll: Poll<'_>, exit: &Exit, change: &RolloutChange) -> Option<FindingKind> {
     let is_in_place = exit.receipt.began_before(change);
     if let Some(OnRotate::Signal(signal)) = poll.service.spec.on_rotate()
@@ -84,32 +84,28 @@ fn classify(poll: Poll<'_>, exit: &Exit, change: &RolloutChange) -> Option<Findi
         // With a restart policy, the signal works like a restart.
         return (!exit.is_restarted).then_some(FindingKind::UnhandledSignal);
     }
-    let is_server = is_in_place || poll.is_restartable(&exit.id);
+    let is_meant_to_run = is_in_place || poll.is_restartable(&exit.id);
     match exit.status {
+        _ if !is_crash(poll, exit) => None,
         ExitStatus::Unknown if is_in_place => Some(FindingKind::Crashed),
-        status if status.is_error() && is_server => Some(FindingKind::Crashed),
+        status if status.is_error() && is_meant_to_run => Some(FindingKind::Crashed),
         _ if is_repeated(poll, exit, change) => Some(FindingKind::KeepsExiting),
         // Otherwise, a single failed command, such as a `grep` under `keyhole run`, means nothing.
-        status if status.is_error() && is_untried(poll, change) => {
-            Some(FindingKind::FirstRunFailed)
+        status => {
+            (status.is_error() && is_untried(poll, change)).then_some(FindingKind::FirstRunFailed)
         }
-        _ => None,
     }
 }
 
-/// Whether jobs keep failing with the change, or a restart policy keeps starting one replica.
+/// Whether three rounds have had the change: failed jobs, or restarts of one replica by its policy.
 fn is_repeated(poll: Poll<'_>, exit: &Exit, change: &RolloutChange) -> bool {
     let revisions = change.revision..=exit.receipt.revision;
-    let exits =
-        poll.observed.exits.iter().filter(|other| revisions.contains(&other.receipt.revision));
-    let rounds = if exit.status.is_error() {
-        exits.filter(|other| other.status.is_error()).count()
-    } else if exit.is_restarted {
-        exits.filter(|other| other.is_restarted && other.id.is_same_slot(&exit.id)).count()
-    } else {
-        0
-    };
-    rounds >= REPEATED_EXITS
+    let rounds = poll.observed.exits.iter().filter(|other| {
+        let is_restart = other.is_restarted && other.id.is_same_slot(&exit.id);
+        let is_round = if exit.status.is_error() { other.status.is_error() } else { is_restart };
+        is_round && revisions.contains(&other.receipt.revision)
+    });
+    rounds.count() >= REPEATED_EXITS
 }
 
 /// Whether nothing has worked with a change yet, although the last run before it did.

@@ -173,3 +173,20 @@ fn only_a_crash_shows_a_replica_as_failed() {
         assert_eq!(count, failed, "{status}");
     }
 }
+
+#[test]
+fn an_exit_with_an_unknown_status_after_a_reload_is_a_crash() {
+    let mut world = World::new(Platform::Unit, "reload");
+    world.update(|spec| spec.update.monitor_millis = Some(100_000));
+    world.rotate(Value::Good);
+    world.wait(80);
+    let first = world.apps.iter().position(|app| app.versions[0] == world.current()).unwrap();
+    world.stop(first, ExitStatus::Unknown);
+    world.wait(1);
+    world.restart(first);
+    // The pause lasts twice as long as the run that has crashed.
+    world.wait(130);
+    assert!(matches!(world.phase(), Some(Phase::Failed(_))));
+    world.wait(200);
+    assert_eq!(world.serving(), [world.current(); 3]);
+}
