@@ -159,12 +159,10 @@ impl Report<'_> {
         if is_earlier_fault || finding.kind == FindingKind::Refused {
             return ("fix that cause; to list the tasks", self.ps_command());
         }
-        if self.passed().any(|other| {
-            other.has_read
-                && !other.is_outdated
-                && other.id.platform == finding.replica.platform
-                && !other.id.is_same_slot(&finding.replica)
-        }) {
+        // A job may need more of a secret than a server does, so the witness must be of the same kind.
+        let failed = &finding.replica;
+        let mut witnesses = facts.replicas.all.iter().filter(|replica| replica.has_proven);
+        if witnesses.any(|one| one.id.platform == failed.platform && !one.id.is_same_slot(failed)) {
             let purpose =
                 "other tasks run with the new version, so check this one's log, and list the tasks";
             return (purpose, self.ps_command());

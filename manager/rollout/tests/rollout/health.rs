@@ -190,3 +190,16 @@ fn an_exit_with_an_unknown_status_after_a_reload_is_a_crash() {
     world.wait(200);
     assert_eq!(world.serving(), [world.current(); 3]);
 }
+
+#[test]
+fn a_recycled_worker_does_not_keep_a_rollback_from_being_advised() {
+    let mut world = World::new(Platform::Unit, "restart");
+    world.rotate(Value::Good);
+    world.wait(3);
+    let first = world.apps.iter().position(|app| app.versions[0] == world.current()).unwrap();
+    world.reread((first + 1) % 3);
+    world.stop(first, ExitStatus::Code(1));
+    world.wait(30);
+    let advice = world.report(|report| report.advice()).unwrap();
+    assert!(advice[0].starts_with("to roll back"), "{advice:?}");
+}
