@@ -9,7 +9,7 @@
 //! | `faults` | Which exits and failing checks count against a change, and which of them are fatal? |
 //! | `slot`, `successor` | What runs in a replica's place now? Must anything run there? |
 //! | `failure`, `history` | What has a change broken, and has that recovered? What must the next poll know? |
-//! | `step`, `revival` | How far has each step come? Which replicas has an earlier change left down? |
+//! | `step`, `revival` | How far has each step come? Which crashed replicas does Keyhole start? |
 //! | `fallback`, `canary` | How do the older versions of a fallback fare, or a canary version? |
 
 mod blame;
@@ -61,7 +61,7 @@ pub(crate) struct Facts<'a> {
 
     pub(crate) replicas: Replicas,
     pub(crate) steps: Vec<StepFacts>,
-    /// The steps that would start the replicas which an earlier change has left down.
+    /// The steps that would start the replicas which have crashed with an earlier change.
     pub(crate) revivals: Vec<StepFacts>,
     /// The slots of the recorded failure, in which something has to run again.
     pub(crate) lost: Vec<Slot>,

@@ -11,7 +11,7 @@
 //!
 //! The leader records what [`assess`] returns. `--wait=read`, canaries and `keyhole status` only display it.
 //!
-//! Invariant: only a failure of the value or of an order pauses a rollout. Any other wait ends by itself.
+//! Invariant: only a failure of the value or of an order pauses a rollout. Any other wait ends with its cause.
 
 mod decisions;
 mod facts;

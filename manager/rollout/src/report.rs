@@ -235,7 +235,7 @@ impl<'a> Report<'a> {
         Some((finding.kind, self.describe(finding)))
     }
 
-    /// Whether no replica serves, and that is not just because they are starting.
+    /// Whether no server is healthy, and that is not just because they are starting.
     fn is_out(&self) -> bool {
         outage(&self.facts).is_some()
             && self.facts.replicas.servers().any(ReplicaFacts::is_unhealthy)

@@ -22,7 +22,7 @@ pub(super) struct Batch {
 
 pub(super) fn advance(facts: &Facts<'_>, progress: &mut RolloutProgress) -> Batch {
     let mut entries = Vec::from_iter(&facts.steps);
-    // Replicas that are down have nothing to lose, so they join any batch that is not paused.
+    // A replica that has crashed has nothing to lose, so its revival joins any batch that is not paused.
     if progress.pause.is_none() {
         let without_step = facts.revivals.iter().filter(|revival| {
             !facts.steps.iter().any(|entry| entry.step.replica.is_same_slot(&revival.step.replica))
@@ -61,7 +61,8 @@ fn has_passed_before(facts: &Facts<'_>, step: &Step) -> bool {
     step.state == Some(StepState::Proven) && !step.is_for_earlier_change(facts.rollout)
 }
 
-/// What is recorded of a step that stays in the batch.
+/// What is recorded of a step that stays in the batch. A step outlives a new change, so that a second
+/// bad value hits the same replica.
 fn carry_over(facts: &Facts<'_>, StepFacts { step, occupant, status }: &StepFacts) -> Step {
     match (status, occupant) {
         (Status::Silent(_), _) => step.clone(),
@@ -70,10 +71,11 @@ fn carry_over(facts: &Facts<'_>, StepFacts { step, occupant, status }: &StepFact
             Step { refusal: cause.detail.clone(), ..step.clone() }
         }
         _ if !step.is_for_earlier_change(facts.rollout) => step.clone(),
-        // A step outlives a new change, so that a second bad value hits the same replica.
+        // Its run has not been replaced or notified for the new change, so it needs a new order.
         (_, Some(replica)) if replica.needs_update && step.replica.is_same_run(&replica.id) => {
             replica.order.clone()
         }
+        // It goes on waiting for its slot, but now for the new change.
         _ => Step { change: facts.rollout.change.revision.index, refusal: None, ..step.clone() },
     }
 }

@@ -21,7 +21,8 @@ const FIRST_ATTEMPT_TIMEOUT: Duration = Duration::from_secs(30);
 /// Both times double with each failed attempt, up to this.
 const MAX_ATTEMPT_PERIOD: Duration = Duration::from_secs(600);
 
-/// Records whether the latest change works, which rules a fallback out.
+/// Records whether the latest change works, which rules a fallback out. `is_proven` lasts only while it
+/// has a witness. `has_succeeded` is final, because a command may have reported it.
 pub(super) fn record_proof(facts: &Facts<'_>, phase: &Phase, progress: &mut RolloutProgress) {
     let is_recorded = facts.state.level() >= min_level::FALLBACKS
         && facts.service.spec.on_rotate().is_some()
@@ -53,7 +54,7 @@ pub(super) fn decide(
         Phase::Failed(cause) if is_wanted && can_fall_back(facts, cause, progress) => {
             Some((FallbackDecision::Begin, cause.clone()))
         }
-        _ => Some((FallbackDecision::Attempt, reason_for_attempt(facts, phase, progress)?)),
+        _ => reason_for_attempt(facts, phase, progress).map(|why| (FallbackDecision::Attempt, why)),
     }
 }
 
@@ -72,7 +73,7 @@ pub(crate) fn can_fall_back(
         && !facts.state.fallback_targets(facts.rollout, progress, facts.now).is_empty()
 }
 
-/// Those that are down or offline count too. So does the old pod of a Deployment that rolls.
+/// Those that have crashed or are offline count too. So does the old pod of a Deployment that rolls.
 fn has_several_replicas(facts: &Facts<'_>, steps: &[StepFacts]) -> bool {
     let wanted_pods: usize = facts.owners.values().map(|owner| owner.wanted).sum();
     let stepped = steps.iter().map(|entry| (&entry.step.replica, &entry.occupant));

@@ -30,7 +30,7 @@ pub(super) fn besides_steps(facts: &Facts<'_>, batch: &Batch, active_at: Timesta
         let is_awaited = if replica.has_change() {
             is_awaited_with_change(replica, active_at)
         } else {
-            are_restarts_due && may_be_out_of_service(replica, &batch.steps)
+            are_restarts_due && may_be_coming_back(replica, &batch.steps)
         };
         if is_awaited {
             obstacles.push(replica.status.clone());
@@ -58,14 +58,14 @@ fn is_awaited_with_change(replica: &ReplicaFacts, active_at: Timestamp) -> bool 
     if replica.condition != Condition::Healthy {
         return !replica.is_job;
     }
-    // New replicas may start continuously, so only the present ones count.
+    // New replicas may start continuously, so only those count that ran at `active_at`, or soon after.
     let margin = if replica.is_restartable { RESTART_MARGIN } else { Duration::ZERO };
     replica.started_at.since(active_at) <= margin
 }
 
-/// Whether a replica without the change may not be serving, so that no other can be spared. One that
-/// is known to be unhealthy is not awaited, because the change may be its cure.
-fn may_be_out_of_service(replica: &ReplicaFacts, steps: &[StepFacts]) -> bool {
+/// Whether a replica without the change may serve again soon, so that the next restart waits for it. One
+/// that is known to be unhealthy is not awaited, because the change may be its cure.
+fn may_be_coming_back(replica: &ReplicaFacts, steps: &[StepFacts]) -> bool {
     match replica.condition {
         _ if replica.is_job => false,
         Condition::Starting => true,

@@ -8,7 +8,14 @@ use keyhole_state::Finding;
 use super::batch::Batch;
 use crate::facts::{Facts, RECOVERY_PERIOD};
 
-/// Returns the reason for the pause. `cause` is a failure that this poll shows.
+/// Returns the reason for the pause. `cause` is a failure that this poll shows. The first row decides:
+///
+/// | Situation | The pause |
+/// |---|---|
+/// | nothing is broken, no step is left, and the change has outlasted its failures | ends |
+/// | a step or a replica is waiting | stays, or begins with `cause` |
+/// | a node that does not report may have a replica for `--on-rotate` to update | stays as it is |
+/// | no replica is left to update | ends |
 pub(super) fn decide(facts: &Facts<'_>, batch: &Batch, cause: Option<&Finding>) -> Option<Finding> {
     let has_steps = !batch.steps.is_empty();
     let mut pause = facts.history.pause.clone();

@@ -118,6 +118,7 @@ fn next_notifications<'a>(facts: &Facts<'_>, mut queue: Queue<'a>, batch: &Batch
         let evidence = (!replica.is_job, is_healthy, replica.is_outdated, replica.received_at);
         Reverse((replica.has_failed, evidence))
     });
+    // That is all of them, unless `--update-parallelism` is set.
     let size = facts.service.spec.update.notification_batch_size();
     queue.truncate(if facts.has_notification_passed { size } else { 1 });
     queue

@@ -42,6 +42,7 @@ pub(super) fn is_crash_loop(slot: &ReplicaRef, crashes: &[&Exit]) -> bool {
 }
 
 /// Whether a run has started before the end of the watch. A later one says nothing about the change.
+/// `active_at` is the time of the first run with the change, or the end of the last batch.
 pub(super) fn is_watched(poll: Poll<'_>, started_at: Timestamp) -> bool {
     let progress = &poll.rollout.progress;
     let is_delivered = progress.has_run && progress.steps.is_empty();
@@ -56,6 +57,7 @@ pub(super) fn received_changes(
     receipt: Receipt,
 ) -> impl Iterator<Item = &RolloutChange> {
     let mut changes = poll.rollout.changes().rev();
+    // Skip the latest if it is only a placeholder, or has changed only the files of a canary.
     if poll.rollout.is_idle() || (poll.rollout.change.is_canary && !poll.is_canary(task)) {
         changes.next();
     }
@@ -79,10 +81,10 @@ fn may_have_read(poll: Poll<'_>, exit: &Exit, change: &RolloutChange) -> bool {
     let Some(values) = &exit.values else { return true };
     let mut changed = values.iter().filter(|value| poll.rollout.secrets.contains(&value.secret));
     changed.any(|&ValueKey { secret, version }| {
-        let previous = ChangedSecret { id: secret, previous: Some(version) };
+        let is_replaced =
+            change.secrets.contains(&ChangedSecret { id: secret, previous: Some(version) });
         // A node reports one version of each secret, so a pinned file can hide the read of the new one.
         let mut grants = poll.service.live_grants();
-        !change.secrets.contains(&previous)
-            || grants.any(|grant| (grant.secret, grant.pinned) == (secret, Some(version)))
+        !is_replaced || grants.any(|grant| (grant.secret, grant.pinned) == (secret, Some(version)))
     })
 }

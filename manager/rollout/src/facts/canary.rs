@@ -65,6 +65,7 @@ impl<'a> CanaryFacts<'a> {
             };
             facts.has_read |= reads.last_read == Some(version);
             let current = reads.readers.iter().filter(|one| one.process.version == Ok(version));
+            // `processes` lists only those with another version than the file has.
             let outdated = reads.processes.iter().filter(|process| pattern.counts(process.kind));
             readers.extend(current);
             facts.outdated.extend(outdated);

@@ -46,7 +46,8 @@ pub(super) fn track(
     failure.lost.retain(|lost| has_to_return(poll, replicas, lost));
     if has_recovered(poll, replicas, failure) {
         progress.failure = None;
-        // This is between the last fault and now, with a margin for clock skew on both sides.
+        // Later polls ignore the faults up to this time, so they no longer pause the rollout.
+        // It is between the last fault and now, with a margin for clock skew on both sides.
         progress.judged_until = poll.observed.now.saturating_sub(RECOVERY_PERIOD / 2);
     }
 }
@@ -93,6 +94,7 @@ fn loses_another_replica(poll: Poll<'_>, fault: &Fault, failure: &ServiceFailure
     }
     // Each round of a crash loop has a new name, and must not count as another replica. So only a run
     // that was there before the first bad change is lost. A step waits for any successor of its own.
+    // `failure.since` is the log index of that first bad change.
     let is_first_failed_change = fault.change.revision.index == failure.since;
     let task = poll.state.running_or_ended_task(&slot.task);
     let is_older_task = task.is_some_and(|task| task.claimed_index < failure.since);

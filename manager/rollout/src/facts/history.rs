@@ -62,6 +62,9 @@ fn track_first_run(Poll { rollout, observed, .. }: Poll<'_>, progress: &mut Roll
 
 /// Records the secrets with whose previous version the service was down, as when its password had changed
 /// at the source first. Keyhole then neither advises a rollback nor falls back.
+///
+/// A secret enters `down_before` if all servers were unhealthy before its change. It stays there as long
+/// as the latest or the failed change names the same previous version.
 fn track_outage(poll: Poll<'_>, progress: &mut RolloutProgress) {
     let rollout = poll.rollout;
     if !poll.observed.unresponsive.is_empty() {

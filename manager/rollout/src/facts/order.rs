@@ -20,7 +20,9 @@ pub(super) fn order(poll: Poll<'_>, run: &ReplicaRef, first_read_after: Option<D
     if step.is_eviction() && poll.is_canary(run.task) { step.restarting_in_place() } else { step }
 }
 
-/// A report may be seconds old. If the run has ended meanwhile, its successor may exist already.
+/// A task that is claimed after this log index can be the run's successor. That is usually the present
+/// index. But a report may be seconds old: if the run has ended meanwhile, and a new task has been claimed
+/// at index 20, the result is 19.
 fn last_index_without_successor(Poll { state, service, .. }: Poll<'_>, run: &ReplicaRef) -> u64 {
     let task = state.running_or_ended_task(&run.task);
     let Some(end) = task.and_then(|task| task.end.as_ref()) else { return state.index() };

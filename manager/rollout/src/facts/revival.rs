@@ -9,10 +9,10 @@ use super::order::order;
 use super::poll::Poll;
 use crate::observation::Exit;
 
-/// The steps that would start those which an earlier change has left down.
+/// The revivals: one step for each slot that Keyhole should start with the latest change.
 pub(super) fn orders(poll: Poll<'_>) -> Vec<Step> {
     let mut steps: Vec<Step> = Vec::new();
-    for exit in poll.observed.exits.iter().filter(|exit| is_left_down(poll, exit)) {
+    for exit in poll.observed.exits.iter().filter(|exit| needs_revival(poll, exit)) {
         if !steps.iter().any(|step| step.replica.is_same_slot(&exit.id)) {
             steps.push(order(poll, &exit.id, None));
         }
@@ -20,36 +20,48 @@ pub(super) fn orders(poll: Poll<'_>) -> Vec<Step> {
     steps
 }
 
-fn is_left_down(poll: Poll<'_>, exit: &Exit) -> bool {
+/// A new start can help only if the files have changed since the ones with which the replica has failed.
+///
+/// | The exit | Is revived |
+/// |---|---|
+/// | is a fault of the latest change | no: it would fail again |
+/// | is a fault of an earlier change | if the service has `--on-rotate`, or that change was a canary |
+/// | is no fault, but one of the two cases below | if the service has `--on-rotate` |
+/// | is anything else | no: Keyhole has not caused it |
+fn needs_revival(poll: Poll<'_>, exit: &Exit) -> bool {
     // Any update of the service dismisses the report, but only `--force` gives up the replica.
-    let is_given_up = poll.service.forced_at().is_some_and(|at| at >= exit.at);
-    if !exit.can_start || !exit.id.has_stable_name() || is_given_up {
+    let is_dismissed = poll.service.forced_at().is_some_and(|at| at >= exit.at);
+    if !exit.can_start || !exit.id.has_stable_name() || is_dismissed {
         return false;
     }
     let has_on_rotate = poll.service.spec.on_rotate().is_some();
     match exit_fault(poll, exit) {
         Some(fault) if fault.change == poll.rollout.change => false,
+        // The revival of its unit starts this container.
         Some(fault) if enclosing_unit(poll, &fault).is_some() => false,
         Some(fault) => has_on_rotate || fault.change.is_canary,
-        None => {
-            has_on_rotate
-                && (has_failed_in_fallback(poll, exit) || may_be_of_forgotten_change(poll, exit))
-        }
+        None => has_on_rotate && (is_from_fallback(poll, exit) || is_too_old_to_blame(poll, exit)),
     }
 }
 
-/// One exit with 0 is no fault yet, but systemd may give the unit up before there are three.
-fn has_failed_in_fallback(poll: Poll<'_>, exit: &Exit) -> bool {
-    let earlier = suspect(poll, exit).filter(|change| **change != poll.rollout.change);
-    exit.needs_start() && earlier.is_some_and(|change| change.is_fallback || poll.is_in_fallback())
+/// Whether the replica has failed in an earlier part of a fallback. For example, its probe fails in an
+/// attempt, and systemd gives it up after two exits with 0, which are no fault yet. When the older
+/// versions return, it has to be started with them.
+fn is_from_fallback(poll: Poll<'_>, exit: &Exit) -> bool {
+    let Some(received) = suspect(poll, exit) else { return false };
+    // The fallback is either still active, or the latest change has just ended it.
+    let is_in_fallback = poll.is_in_fallback() || received.is_fallback;
+    is_in_fallback && *received != poll.rollout.change && exit.needs_start()
 }
 
-/// A node that was offline may report a crash only after several further changes.
-fn may_be_of_forgotten_change(poll: Poll<'_>, exit: &Exit) -> bool {
+/// A rollout remembers only four changes. If a node was offline for more than that, it may report a crash
+/// whose change is forgotten, and which therefore is no fault. Such a crash has happened with files from
+/// before the oldest remembered change, and at most the watch period before it.
+fn is_too_old_to_blame(poll: Poll<'_>, exit: &Exit) -> bool {
+    // `None` while the rollout has forgotten nothing.
     let Some(oldest) = poll.rollout.oldest_after_forgetting() else { return false };
-    exit.status.is_error()
-        && !exit.receipt.includes(oldest)
-        && oldest.at.since(exit.at) <= WATCH_PERIOD
+    let is_recent = oldest.at.since(exit.at) <= WATCH_PERIOD;
+    exit.status.is_error() && !exit.receipt.includes(oldest) && is_recent
 }
 
 /// The units that are still active with an old version, such as `wg-quick@`. Keyhole does not restart

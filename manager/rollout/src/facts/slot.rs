@@ -98,7 +98,8 @@ fn occupants<'a, 's>(
     if slots.len() == 0 {
         return Vec::new();
     }
-    // A container with several volumes is reported once for each.
+    // First, each slot gets the replica with its name. A container with several volumes is reported
+    // once for each.
     let mut by_name: BTreeMap<_, Vec<_>> = BTreeMap::new();
     for replica in &replicas.all {
         by_name.entry(replica.id.slot()).or_default().push(replica);
@@ -115,6 +116,7 @@ fn occupants<'a, 's>(
         }
     }
 
+    // Then the remaining replicas fill the slots that have no stable name, and are still empty.
     // Oldest first, so that a short-lived command is not mistaken for a successor.
     let mut others = Vec::from_iter(by_name.values().filter_map(|reports| most_telling(reports)));
     others.sort_by_key(|replica| replica.started_at);
@@ -146,7 +148,8 @@ fn occupant_among<'a>(slot: &ReplicaRef, namesakes: &[&'a ReplicaFacts]) -> Occu
     most_telling(namesakes).map_or(Occupant::Nobody, Occupant::Successor)
 }
 
-/// Of the reports on one container, that of the volume which it reads.
+/// Of the reports on one container, that of the volume which it reads: an outdated one, or else one
+/// with a read.
 fn most_telling<'a>(reports: &[&'a ReplicaFacts]) -> Option<&'a ReplicaFacts> {
     reports.iter().copied().max_by_key(|replica| (replica.is_outdated, replica.has_read))
 }

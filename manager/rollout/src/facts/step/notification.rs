@@ -1,5 +1,5 @@
 //! Recognises the status of a step that signals or reloads a replica. Such a step also starts a replica
-//! that an earlier change has left down.
+//! that has crashed with an earlier change.
 //!
 //! A notified replica keeps its step only while others wait for its result. Afterwards, it is watched like
 //! any replica that has the change.

@@ -1,5 +1,5 @@
 //! What has become of an order. Restarts and notifications share these rules, because a notification
-//! may end in a restart, and also starts a replica that is down.
+//! may end in a restart, and also starts a replica that has crashed.
 
 use std::time::Duration;
 
@@ -21,9 +21,9 @@ pub(super) fn with_successor(
     let is_healthy = successor.condition == Condition::Healthy;
     let read_timeout = replicas.read_timeout(step.first_read_millis.map(Duration::from_millis));
     // A pod that restarts in place keeps its task, which is outdated until the new run has read.
-    let is_in_place =
+    let is_same_pod =
         step.replica.platform == Platform::Supervised && report.id.task == step.replica.task;
-    let may_yet_read = is_in_place && !(is_healthy && report.health_age() >= read_timeout);
+    let may_yet_read = is_same_pod && !(is_healthy && report.health_age() >= read_timeout);
     // One that began with the latest files is not restarted again, because that could go on forever.
     let has_missed_change = step.is_for_earlier_change(poll.rollout)
         || (report.receipt.began_before(&poll.rollout.change) && !may_yet_read);
@@ -58,7 +58,7 @@ pub(super) fn without_successor(poll: Poll<'_>, step: &Step) -> Status {
     unless_order_failed(poll, step, Status::Waiting(missing))
 }
 
-/// `Broken` if the node could not carry out the order, or its successor is down again.
+/// `Broken` if the node could not carry out the order, or its successor has exited again.
 pub(super) fn unless_order_failed(poll: Poll<'_>, step: &Step, otherwise: Status) -> Status {
     match poll.observed.failed_restart(&step.replica).and_then(|failed| failed.reason.as_deref()) {
         Some(reason) if exit_with_older_files(poll, step).is_none() => {

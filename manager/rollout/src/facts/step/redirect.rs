@@ -52,7 +52,7 @@ fn stuck_new_pod<'a>(
 }
 
 fn is_eviction_hopeless(Poll { observed, .. }: Poll<'_>, step: &Step, pod: &Replica) -> bool {
-    // A pod that has to restart in place by now is reported as `Supervised`.
+    // A pod that may not be evicted is reported as `Supervised`: its kubelet restarts its containers.
     let is_in_place = pod.id.platform == Platform::Supervised;
     if observed.is_held_back(&pod.id) {
         return is_in_place;
