@@ -96,12 +96,21 @@ class Seed:
 
     def expect_failure(self) -> None:
         value = self.choices.choice(["exit", "late", "hang"])
+        self.set_failure_action("default")
         code, output = self.change(self.web.rotation(value), 12 if value == "hang" else 120)
         assert code == 1 and (value == "hang" or "fell back" in output), output
         with self.faults.lock:
             assert self.web.problems() & {"fallback", "rollout"}, output
         if value != "hang":
+            # An attempt would take one pod out while this test deletes another.
+            self.set_failure_action("pause")
+            status = f"keyhole secret status {self.web.name} 2>&1 | grep 'has recovered'"
+            until("no attempt", lambda: self.cluster.run(status), 120)
             self.walk_away()
+
+    def set_failure_action(self, action: str) -> None:
+        with self.faults.lock:
+            self.cluster.run(f"keyhole service update --update-failure-action {action} {self.web.name}")
 
     def walk_away(self) -> None:
         """Nobody reacts to the failure, while Kubernetes adds a pod, and replaces one as in a drain."""

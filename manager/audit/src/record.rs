@@ -9,8 +9,8 @@ use std::collections::BTreeSet;
 
 use keyhole_domain::{SecretId, ServiceId, Version, min_level};
 use keyhole_state::{
-    Actor, Command, CommandEffects, Envelope, Rejection, RejectionKind, RowKey, State,
-    UnconstrainedPolicy,
+    Actor, Command, CommandEffects, Envelope, FallbackDecision, FallbackUpdate, Finding,
+    FindingKind, Rejection, RejectionKind, RowKey, State, UnconstrainedPolicy,
 };
 
 pub use changes::service_changes;
@@ -92,7 +92,7 @@ impl EventDraft {
                 self.add_new_versions(state, effects);
                 if let Command::UpdateFallback(update) = command {
                     self.add_fallback_versions(state, update.service);
-                    let cause = format!("because {}", state.describe_cause(&update.evidence));
+                    let cause = describe_decision(state, update);
                     self.event.facts.objects.push(Object::Setting(cause));
                 }
                 if is_typed && !matches!(command, Command::EndTrial { .. }) {
@@ -244,5 +244,16 @@ impl SecretVersionRef {
                 .collect(),
         };
         Some(Self { inputs, ..plain(id, version.get())? })
+    }
+}
+
+fn describe_decision(state: &State, update: &FallbackUpdate) -> String {
+    let Finding { replica, kind, detail, .. } = &update.evidence;
+    match (update.decision, kind, detail) {
+        // Nothing has happened to this replica. It is only the one that was chosen.
+        (FallbackDecision::Attempt, FindingKind::Monitored, Some(reason)) => {
+            format!("in {}, because {reason}", replica.name)
+        }
+        _ => format!("because {}", state.describe_cause(&update.evidence)),
     }
 }

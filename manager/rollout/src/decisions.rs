@@ -7,9 +7,11 @@
 //! | `pause` | Does the rollout pause, or continue? |
 //! | `queue` | Which replicas come next? |
 //! | `phase` | How does the latest change stand? |
-//! | `fallback` | Does the service go back to its last working versions, try the current ones, or return? |
+//! | `attempt` | Does one replica of a service that has fallen back try the current versions? Do they work? |
+//! | `fallback` | Does the service go back to its last working versions? |
 //! | `canary` | Has a canary version passed? |
 
+mod attempt;
 mod batch;
 pub(crate) mod canary;
 mod fallback;
@@ -20,6 +22,7 @@ mod queue;
 
 use keyhole_state::{FallbackDecision, Finding, RolloutProgress};
 
+pub(crate) use self::attempt::time_to_next as time_to_next_attempt;
 pub(crate) use self::fallback::can_fall_back;
 pub(crate) use self::obstacles::outage;
 pub use self::phase::Phase;
@@ -56,8 +59,14 @@ pub(crate) fn decide(facts: &Facts<'_>) -> Assessment {
 
     let is_settled = !matches!(phase, Phase::Held(_)) && !has_reason_to_stay(facts, &progress);
     progress.is_dormant = is_settled && !progress.has_run;
+    let fallback = fallback::decide(facts, &phase, &progress, &steps);
+    // The service has recovered, so the old failure must not come up again during the attempt or after it.
+    if phase == Phase::Healthy && matches!(fallback, Some((FallbackDecision::Attempt, _))) {
+        progress.failure = None;
+        progress.judged_until = facts.now;
+    }
     Assessment {
-        fallback: fallback::decide(facts, &phase, &progress, &steps),
+        fallback,
         is_finished: is_settled && !progress.is_dormant,
         healthy: facts.replicas.all.iter().filter(|replica| replica.has_passed).count(),
         pending: facts.replicas.pending().count(),

@@ -10,8 +10,9 @@
 //! | `slot`, `successor` | What runs in a replica's place now? Must anything run there? |
 //! | `failure`, `history` | What has a change broken, and has that recovered? What must the next poll know? |
 //! | `step`, `revival` | How far has each step come? Which crashed replicas does Keyhole start? |
-//! | `fallback`, `canary` | How do the older versions of a fallback fare, or a canary version? |
+//! | `fallback`, `attempt`, `canary` | How do a fallback's older versions fare, the current ones, or a canary version? |
 
+mod attempt;
 mod blame;
 mod canary;
 mod failure;
@@ -33,6 +34,7 @@ use std::time::Duration;
 use keyhole_domain::{NodeId, Timestamp};
 use keyhole_state::{Finding, OwnerRef, ReplicaRef, Rollout, RolloutProgress, Service, State};
 
+pub(crate) use self::attempt::{AttemptFacts, Evidence};
 pub use self::blame::WATCH_PERIOD;
 pub(crate) use self::canary::CanaryFacts;
 pub(crate) use self::failure::RECOVERY_PERIOD;
@@ -78,8 +80,11 @@ pub(crate) struct Facts<'a> {
     pub(crate) has_notification_passed: bool,
     /// During a fallback, a replica that fails although it has the older versions.
     pub(crate) fallback_failure: Option<Finding>,
-    /// During an attempt, its replica, once that has proven the current versions.
-    pub(crate) attempt_witness: Option<ReplicaRef>,
+    /// Whether a replica has failed with the older versions of a present or recent fallback.
+    pub(crate) have_older_versions_failed: bool,
+    /// During a fallback, what speaks for the current versions, and since when.
+    pub(crate) evidence: Vec<(Evidence, Timestamp)>,
+    pub(crate) attempt: Option<AttemptFacts>,
 
     pub(crate) owners: &'a BTreeMap<OwnerRef, Owner>,
     /// A pod whose owner has fewer pods than it wants.
@@ -95,6 +100,8 @@ impl<'a> Facts<'a> {
         let history = history::update(poll, &replicas, &faults);
         faults.retain(|fault| faults::is_fatal(poll, fault));
         let revivals = revival::orders(poll);
+        let steps = step::gather(poll, &replicas, &faults, history.steps.clone());
+        let fallback = state.active_fallback(service);
         Self {
             state,
             service,
@@ -103,7 +110,6 @@ impl<'a> Facts<'a> {
             unresponsive: &observed.unresponsive,
             offline: &observed.offline,
             unreported_tasks: poll.unreported_tasks(),
-            steps: step::gather(poll, &replicas, &faults, history.steps.clone()),
             revivals: step::gather(poll, &replicas, &faults, revivals),
             lost: slot::lost(poll, &replicas, history.failure.as_ref()),
             exited: slot::exited(poll, &replicas),
@@ -111,11 +117,14 @@ impl<'a> Facts<'a> {
             longest_crashed_run: faults::longest_crashed_run(poll),
             has_notification_passed: step::has_notification_passed(poll, &replicas),
             fallback_failure: fallback::failure(poll, &replicas, history.judged_until),
-            attempt_witness: fallback::attempt_witness(poll),
+            have_older_versions_failed: fallback::have_older_versions_failed(poll, &replicas),
+            evidence: fallback.map(|active| attempt::evidence(poll, active)).unwrap_or_default(),
+            attempt: attempt::gather(poll, &replicas, &faults, &steps),
             owners: &observed.owners,
             shortage: successor::shortage(observed),
             is_without_pod_rights: observed.is_without_pod_rights,
             history,
+            steps,
             replicas,
             fatal_faults: faults,
         }

@@ -304,6 +304,11 @@ impl Exit {
         self.can_start && self.id.has_stable_name() && (self.status.is_error() || is_given_up)
     }
 
+    /// How long the run has lived with the last files that it received.
+    pub(crate) fn time_with_receipt(&self) -> Duration {
+        self.at.since(self.started_at.max(self.receipt.at))
+    }
+
     pub(crate) fn has_completed(&self) -> bool {
         self.status == ExitStatus::Code(0) && !self.is_restarted
     }

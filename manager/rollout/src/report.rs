@@ -5,6 +5,8 @@ mod canary;
 mod problems;
 mod replicas;
 
+use std::time::Duration;
+
 use keyhole_domain::{NodeId, shell_quote};
 use keyhole_evidence::{NO_CONTAINER, is_in_project};
 use keyhole_state::{
@@ -14,7 +16,9 @@ use keyhole_state::{
 
 pub use self::canary::{CanaryJudge, CanaryVerdict};
 pub use self::replicas::{ReplicaState, ReplicaStatus};
-use crate::decisions::{Assessment, Phase, decide, outage, refused_notification};
+use crate::decisions::{
+    Assessment, Phase, decide, outage, refused_notification, time_to_next_attempt,
+};
 use crate::facts::{Condition, Facts, Poll, ReplicaFacts};
 use crate::observation::{Observation, Replacement};
 use crate::status::Status;
@@ -93,17 +97,22 @@ impl<'a> Report<'a> {
         }
     }
 
-    /// Whether the leader is about to record an outcome that decides on a fallback. A command that
+    /// Whether the leader is about to record an outcome that decides on a fallback or an attempt. A command that
     /// reported it earlier could be followed by a fallback that contradicts it.
     pub fn awaits_leader(&self) -> bool {
         let Assessment { progress, fallback, .. } = &self.assessment;
-        let Facts { state, rollout, .. } = self.facts;
+        let rollout = self.facts.rollout;
         let is_new_pause = progress.pause.is_some() && rollout.progress.pause.is_none();
-        let is_decisive = progress.has_succeeded || is_new_pause || fallback.is_some();
-        // If an attempt has ended during the poll, the rollout that follows it was not assessed.
-        let has_attempt_ended = rollout.attempt.is_some()
-            && state.rollouts().get(&rollout.service).is_some_and(|now| now.attempt.is_none());
-        has_attempt_ended || (is_decisive && !rollout.last_working.is_empty())
+        let is_decisive =
+            (progress.has_succeeded || is_new_pause) && !rollout.last_working.is_empty();
+        is_decisive || fallback.is_some() || rollout.attempt.is_some()
+    }
+
+    /// When a service that has fallen back and recovered tries the current versions again.
+    pub fn next_attempt(&self) -> Option<String> {
+        let left = time_to_next_attempt(&self.facts, &self.assessment.phase)?;
+        let left = humantime::format_duration(Duration::from_secs_f64(left.as_secs_f64().ceil()));
+        Some(format!("one replica tries the current version again in {left}"))
     }
 
     /// Whether the rollout only needs more time.

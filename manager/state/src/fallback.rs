@@ -40,7 +40,7 @@ pub struct Fallback {
     pub failed_attempts: u32,
 }
 
-/// One replica tries the current versions again, because it fails with the older ones, too.
+/// One replica tries the current versions again.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Attempt {
     pub replica: ReplicaRef,
@@ -143,6 +143,12 @@ impl State {
         })
     }
 
+    /// When a version expires, or one from which it was rendered.
+    pub fn first_expiry(&self, value: ValueKey) -> Option<Timestamp> {
+        let parts = self.with_inputs(value);
+        parts.filter_map(|part| self.secrets.get(&part.secret)?.expiry(part.version)).min()
+    }
+
     /// The versions to which a rollout's service can fall back. Empty if there are none.
     pub fn fallback_targets(
         &self,
@@ -152,12 +158,9 @@ impl State {
     ) -> WorkingVersions {
         let mut versions = rollout.last_working.clone();
         let is_unusable = |value: ValueKey| {
-            let mut expiries = self
-                .with_inputs(value)
-                .filter_map(|part| self.secrets.get(&part.secret)?.expiry(part.version));
             let changed = ChangedSecret { id: value.secret, previous: Some(value.version) };
             !self.may_return(value)
-                || expiries.any(|at| at <= now)
+                || self.first_expiry(value).is_some_and(|at| at <= now)
                 || progress.down_before.contains(&changed)
         };
         self.remove_changes(&mut versions, is_unusable);

@@ -42,3 +42,9 @@ fn a_service_follows_its_database_and_never_returns_to_a_leaked_value() {
 fn a_key_pair_and_a_template_fall_back_as_a_whole() {
     run(&["weak_key_pair", "typo_in_a_template", "canary_during_a_pause"]);
 }
+
+#[test]
+#[ignore = "needs root"]
+fn a_good_value_arrives_after_an_outage_without_a_command() {
+    run(&["short_outage"]);
+}

@@ -228,6 +228,11 @@ impl Site {
         }
     }
 
+    fn set_failure_action(&self, action: &str) {
+        self.machines[2]
+            .ok(&format!("keyhole service update --update-failure-action {action} web"));
+    }
+
     fn all_serve(&self, value: &str) -> Result<(), String> {
         let served =
             self.machines[2].run(&format!("curl -s -m 20 --noproxy '*' {}", addresses())).stdout;
@@ -298,6 +303,7 @@ impl Site {
         let stalls = value == "hang" && !matches!(self.platform, Platform::Gunicorn(_));
         // The rollout itself waits five minutes for a replica that hangs without a probe.
         let limit = if stalls { "12s" } else { "100s" };
+        self.set_failure_action("default");
         let (output, had_fault) = self.change(
             &format!(
                 "echo {value} | keyhole secret rotate pw - --wait=read --wait-timeout {limit}"
@@ -322,11 +328,15 @@ impl Site {
             let output = self.machines[2].run(FALLBACK_TIME);
             if output.code == 0 { Ok(output.stdout) } else { Err(output.stderr) }
         });
+        // An attempt would take one replica out while the next event of this test stops another.
+        self.set_failure_action("pause");
         wait::until_started("the recovery", || self.all_serve(working));
         let began = UNIX_EPOCH + Duration::from_secs(began.trim().parse().unwrap());
         let recovery = began.elapsed().unwrap();
         println!("all replicas serve {recovery:.0?} after the fallback");
         assert!(had_fault || !is_soak() || recovery < Duration::from_secs(60));
+        self.machines[2]
+            .wait_until("no attempt", "keyhole secret status pw 2>&1 | grep 'has recovered'");
         true
     }
 
@@ -334,6 +344,7 @@ impl Site {
         println!("KEYHOLE_SEED={seed}");
         let rng = &mut Rng(seed);
         let operator = &self.machines[2];
+        self.set_failure_action("default");
         self.set_restart_policy(["no", "always"][rng.below(2)]);
         let good = format!("good{seed}");
         self.expect_success(&format!("echo {good} | keyhole secret rotate pw -"), &good, rng);

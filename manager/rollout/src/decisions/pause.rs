@@ -13,7 +13,7 @@ use crate::facts::{Facts, RECOVERY_PERIOD};
 /// | Situation | The pause |
 /// |---|---|
 /// | nothing is broken, no step is left, and the change has outlasted its failures | ends |
-/// | a step or a replica is waiting | stays, or begins with `cause` |
+/// | a step or a replica is left | stays, or begins with `cause` unless the change is urgent |
 /// | a node that does not report may have a replica for `--on-rotate` to update | stays as it is |
 /// | no replica is left to update | ends |
 pub(super) fn decide(facts: &Facts<'_>, batch: &Batch, cause: Option<&Finding>) -> Option<Finding> {

@@ -1,13 +1,13 @@
-//! Finds the evidence for beginning an attempt, and for ending a fallback.
+//! Finds out whether the older versions of a fallback fail too.
 
 use std::time::Duration;
 
 use keyhole_domain::Timestamp;
-use keyhole_state::{Finding, FindingKind, ReplicaRef};
+use keyhole_state::{Finding, FindingKind};
 
 use super::blame::{CRASH_LOOP_PERIOD, is_crash, is_crash_loop, suspect};
 use super::poll::Poll;
-use super::replica::Replicas;
+use super::replica::{Condition, Replicas};
 use crate::status::{Status, finding};
 
 /// A check that fails for a shorter time is no reason to try a value that has failed.
@@ -51,10 +51,12 @@ pub(super) fn failure(
     Some(finding(&exit.id, FindingKind::Crashed, Some(&exit.status.to_string())))
 }
 
-pub(super) fn attempt_witness(poll: Poll<'_>) -> Option<ReplicaRef> {
-    let attempt = poll.rollout.attempt.as_ref()?;
-    // The other replicas wait for the result, so the longer monitor period applies.
-    let mut replicas =
-        Replicas::gather(poll, poll.service.spec.update.monitor(true)).all.into_iter();
-    Some(replicas.find(|replica| replica.has_proven && attempt.has_task(replica.id.task))?.id)
+/// Whether anything shows that the older versions of a fallback, which may just have ended, do not work.
+pub(super) fn have_older_versions_failed(poll: Poll<'_>, replicas: &Replicas) -> bool {
+    let exits = poll.observed.exits.iter();
+    let mut failed = exits.filter(|exit| is_crash(poll, exit) || exit.needs_start());
+    failed.any(|exit| suspect(poll, exit).is_some_and(|change| change.is_fallback))
+        || replicas
+            .servers()
+            .any(|replica| replica.condition == Condition::Down && replica.is_outdated)
 }

@@ -190,6 +190,5 @@ pub(super) fn enclosing_unit<'a>(poll: Poll<'a>, fault: &Fault) -> Option<&'a Re
 pub(super) fn longest_crashed_run(poll: Poll<'_>) -> Duration {
     let crashes = poll.observed.exits.iter().filter(|exit| is_crash(poll, exit));
     let with_change = crashes.filter(|exit| exit.receipt.includes(&poll.rollout.change));
-    let lives = with_change.map(|exit| exit.at.since(exit.started_at.max(exit.receipt.at)));
-    lives.max().unwrap_or_default()
+    with_change.map(Exit::time_with_receipt).max().unwrap_or_default()
 }

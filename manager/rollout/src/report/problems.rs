@@ -6,12 +6,15 @@ use keyhole_state::{Finding, FindingKind, Platform, RolloutChange, ServiceFailur
 use super::advice::Remedy;
 use super::{MAX_LISTED, NO_POD_RIGHTS, Report};
 use crate::decisions::{Assessment, Phase, refused_notification};
-use crate::facts::Facts;
+use crate::facts::{Condition, Facts};
 
 impl Report<'_> {
     pub fn problems(&self) -> Vec<Problem> {
         let Assessment { progress, phase, pending, .. } = &self.assessment;
         // The fallback has a line of its own, which wakes nobody.
+        if self.is_harmless_attempt() {
+            return Vec::new();
+        }
         let is_healed = self.facts.rollout.change.is_fallback
             && *phase == Phase::Healthy
             && self.failing_replicas().is_empty();
@@ -34,6 +37,20 @@ impl Report<'_> {
             problems.push(self.line(ProblemKind::Restart, text, command));
         }
         problems
+    }
+
+    /// Whether an attempt or the recovery from it is under way, and affects only its own replica while
+    /// another one serves.
+    fn is_harmless_attempt(&self) -> bool {
+        let Facts { state, service, rollout, .. } = self.facts;
+        let is_recovering = rollout.change.is_fallback
+            && rollout.earlier.last().is_some_and(|change| change.is_canary)
+            && matches!(self.assessment.phase, Phase::Waiting(_) | Phase::Unanswered(_));
+        let servers = self.facts.replicas.servers();
+        state.active_fallback(service).is_some()
+            && (rollout.attempt.is_some() || is_recovering)
+            && !self.facts.have_older_versions_failed
+            && servers.filter(|one| one.condition == Condition::Healthy).any(|one| !one.is_canary)
     }
 
     fn failure_problem(&self, failure: &ServiceFailure) -> Problem {

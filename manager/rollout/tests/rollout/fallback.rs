@@ -72,7 +72,7 @@ fn a_unit_whose_probe_has_not_seen_the_bad_value_is_restarted() {
     let first = world.apps.iter().position(|app| app.versions[0] == version(2)).unwrap();
     world.reread((first + 1) % 3);
     world.stop(first, ExitStatus::Code(1));
-    world.wait(60);
+    world.wait(20);
     assert_eq!(world.serving(), [version(1); 3]);
     assert_eq!((world.orders.len(), world.min_serving), (3, 2));
 }

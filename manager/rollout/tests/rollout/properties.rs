@@ -13,7 +13,7 @@ use crate::world::{App, Value, World};
 /// Every bad value shows within this time.
 const MONITOR_SECONDS: u64 = 7;
 
-const PLATFORMS: [Platform; 4] =
+pub(crate) const PLATFORMS: [Platform; 4] =
     [Platform::Unit, Platform::Container, Platform::Pod, Platform::Supervised];
 
 /// The numbers are those of secrets and machines.

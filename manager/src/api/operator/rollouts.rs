@@ -91,8 +91,9 @@ fn with_fallback(
     };
     let mut info = info.unwrap_or_default();
     let phase = info.phase();
-    info.is_recovering =
-        phase == rollout_info::Phase::Waiting && clock::now().since(fallback.at) < RECOVERY_WAIT;
+    let is_attempting = state.rollouts().get(&id).is_some_and(|rollout| rollout.attempt.is_some());
+    info.is_recovering = phase == rollout_info::Phase::Waiting
+        && (is_attempting || clock::now().since(fallback.at) < RECOVERY_WAIT);
     info.set_phase(rollout_info::Phase::Failed);
     info.has_fallen_back = true;
     if scoped.service(id).is_some() {
@@ -230,7 +231,10 @@ fn info(scoped: ScopedState<'_>, observed: &ObservedRollout) -> Option<v1::Rollo
     });
     Some(v1::RolloutInfo {
         service: service.name.to_string(),
-        summary: report.summary(),
+        summary: match (report.summary(), report.next_attempt()) {
+            (Some(summary), Some(attempt)) => Some(format!("{summary}; {attempt}")),
+            (summary, _) => summary,
+        },
         advice: report.advice(),
         notes: report.notes(),
         remarks: report.remarks(),

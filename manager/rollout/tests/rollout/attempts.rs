@@ -1,0 +1,257 @@
+//! A fallback is provisional: one replica tries the current versions again (guarantee G40).
+
+use std::collections::BTreeSet;
+
+use keyhole_domain::{FailureAction, Timestamp, Version};
+use keyhole_rollout::{ExitStatus, FailedRestart, Phase};
+use keyhole_state::{Command, Platform, RolloutUpdate};
+use proptest::prelude::*;
+use proptest::test_runner::RngSeed;
+
+use crate::properties::PLATFORMS;
+use crate::world::{Value, World, secret};
+
+const BAD: Value = Value::ExitsAfter(1);
+const OLD: Version = Version::FIRST;
+const HOURS: u64 = 3 * 3600;
+
+fn world(platform: Platform, on_rotate: &str, has_checks: bool) -> World {
+    let mut world = World::new(platform, on_rotate);
+    world.has_checks = has_checks;
+    world.has_restart_policy = platform == Platform::Supervised;
+    if platform == Platform::Pod {
+        world.add_deployment();
+    }
+    world.update(|spec| spec.update.failure_action = None);
+    world
+}
+
+fn has_fallback(world: &World) -> bool {
+    world.state.fallbacks().next().is_some()
+}
+
+fn is_attempting(world: &World) -> bool {
+    world.rollout().is_some_and(|rollout| rollout.attempt.is_some())
+}
+
+fn wait_until(world: &mut World, condition: impl Fn(&World) -> bool) -> u64 {
+    let waited = (0..HOURS).find(|_| {
+        let is_met = condition(world);
+        world.wait(u64::from(!is_met));
+        is_met
+    });
+    waited.unwrap()
+}
+
+fn recover(world: &mut World) {
+    wait_until(world, |world| has_fallback(world) && world.phase() == Some(Phase::Healthy));
+}
+
+/// Three units have just recovered from a bad value.
+fn fallen_back(has_checks: bool) -> World {
+    let mut world = world(Platform::Unit, "restart", has_checks);
+    world.rotate(BAD);
+    recover(&mut world);
+    world
+}
+
+/// For each attempt in this time, the seconds for which the service had been healthy before.
+fn attempts(world: &mut World, seconds: u64, mut check: impl FnMut(&World)) -> Vec<u64> {
+    let mut delays = Vec::new();
+    let mut healthy_for = 0;
+    for _ in 0..seconds {
+        let was_attempting = is_attempting(world);
+        healthy_for = if world.phase() == Some(Phase::Healthy) { healthy_for + 1 } else { 0 };
+        world.wait(1);
+        check(world);
+        delays.extend((is_attempting(world) && !was_attempting).then_some(healthy_for));
+    }
+    delays
+}
+
+#[test]
+fn a_bad_value_gets_five_attempts_in_one_replica_and_pages_nobody() {
+    let mut world = fallen_back(true);
+    let delays = attempts(&mut world, HOURS, |world| assert_eq!(world.problems(), []));
+    assert_eq!(delays, [15, 45, 120, 600, 3600]);
+    let harmed = BTreeSet::from_iter(world.exits.iter().map(|exit| exit.id.node));
+    assert_eq!((harmed.len(), world.min_serving, world.serving()), (1, 2, vec![OLD; 3]));
+    assert_eq!(world.report(|report| report.next_attempt()), Some(None));
+}
+
+#[test]
+fn a_successful_attempt_pages_nobody() {
+    let mut world = fallen_back(true);
+    world.set_value(world.current(), Value::Good);
+    attempts(&mut world, 60, |world| assert!(world.problems().iter().all(|line| line.is_progress)));
+    assert_eq!(world.serving(), [world.current(); 3]);
+}
+
+#[test]
+fn the_next_attempt_is_announced() {
+    let mut world = fallen_back(true);
+    let announced = world.report(|report| report.next_attempt()).unwrap().unwrap();
+    let waited = wait_until(&mut world, is_attempting);
+    assert!(announced.ends_with(&format!("again in {waited}s")), "{announced}");
+}
+
+#[test]
+fn a_replica_without_a_check_gets_no_attempt_on_the_schedule() {
+    assert_eq!(attempts(&mut fallen_back(false), HOURS, |_| {}), [0; 0]);
+}
+
+#[test]
+fn the_last_serving_replica_is_taken_only_on_request_and_only_twice() {
+    for (action, delays) in [(None, &[][..]), (Some(FailureAction::Rollback), &[15, 45])] {
+        let mut world = world(Platform::Unit, "restart", true);
+        world.update(|spec| spec.update.failure_action = action);
+        world.rotate(BAD);
+        recover(&mut world);
+        (0..2).for_each(|replica| world.stop(replica, ExitStatus::Stopped));
+        assert_eq!(attempts(&mut world, HOURS, |_| {}), delays);
+    }
+}
+
+#[test]
+fn pause_holds_the_attempts_back() {
+    let mut world = fallen_back(true);
+    world.update(|spec| spec.update.failure_action = Some(FailureAction::Pause));
+    assert_eq!(attempts(&mut world, 100, |_| {}), [0; 0]);
+    world.update(|spec| spec.update.failure_action = None);
+    assert_eq!(attempts(&mut world, 10, |_| {}), [1]);
+}
+
+#[test]
+fn a_fallback_that_is_older_than_the_schedule_is_left_alone() {
+    // Release 0.6 has made no attempt in this time.
+    let mut world = fallen_back(false);
+    world.wait(HOURS);
+    world.has_checks = true;
+    assert_eq!(attempts(&mut world, HOURS, |_| {}), [0; 0]);
+}
+
+#[test]
+fn an_attempt_ends_at_its_first_failed_health_check() {
+    for on_rotate in ["restart", "reload"] {
+        let mut world = world(Platform::Container, on_rotate, true);
+        world.rotate(Value::NeverHealthy);
+        for _ in 0..3 {
+            wait_until(&mut world, is_attempting);
+            // The container's start period is 20 seconds.
+            assert!(wait_until(&mut world, |world| !is_attempting(world)) < 25, "{on_rotate}");
+        }
+    }
+}
+
+#[test]
+fn an_attempt_ends_when_its_start_fails() {
+    let mut world = fallen_back(true);
+    wait_until(&mut world, is_attempting);
+    world.set_value(world.current(), Value::NeverHealthy);
+    world.wait(1);
+    let run = world.rollout().unwrap().attempt.clone().unwrap().replica;
+    let reason = Some("the probe has failed".to_owned());
+    world.failed_restarts.push(FailedRestart { task: run.task, run: run.run, reason });
+    world.wait(1);
+    assert!(has_fallback(&world) && !is_attempting(&world));
+}
+
+#[test]
+fn a_relapse_falls_back_again_and_does_not_begin_the_schedule_anew() {
+    let mut world = fallen_back(true);
+    // Only the starts of the attempts work.
+    for delay in [15, 600, 3600] {
+        assert_eq!(wait_until(&mut world, is_attempting), delay);
+        world.set_value(world.current(), Value::Good);
+        wait_until(&mut world, |world| !has_fallback(world));
+        wait_until(&mut world, |world| world.serving().len() == 2);
+        let next = (0..3).max_by_key(|replica| world.apps[*replica].started_at).unwrap();
+        world.stop(next, ExitStatus::Code(1));
+        recover(&mut world);
+        assert_eq!(world.serving(), [OLD; 3]);
+    }
+    assert_eq!(attempts(&mut world, HOURS, |_| {}), [0; 0]);
+}
+
+#[test]
+fn a_service_does_not_relapse_to_versions_that_have_failed() {
+    let mut world = fallen_back(true);
+    world.set_value(OLD, BAD);
+    world.set_value(world.current(), Value::Good);
+    wait_until(&mut world, |world| !has_fallback(world));
+    world.wait(3);
+    let next = (0..3).max_by_key(|replica| world.apps[*replica].started_at).unwrap();
+    world.stop(next, ExitStatus::Code(1));
+    world.wait(60);
+    assert!(!has_fallback(&world) && world.serving().contains(&world.current()));
+}
+
+#[test]
+fn an_expiry_brings_one_attempt() {
+    let mut world = fallen_back(false);
+    let at = Timestamp(world.now.0 + 100_000_000_000);
+    world.try_run(Command::SetExpiry { id: secret(), version: OLD, at }).unwrap();
+    assert_eq!(attempts(&mut world, HOURS, |_| {}), [100]);
+    assert!(has_fallback(&world));
+}
+
+#[test]
+fn the_proof_of_another_service_counts_once() {
+    let mut world = world(Platform::Unit, "restart", false);
+    let neighbour = world.add_neighbour();
+    world.rotate(BAD);
+    recover(&mut world);
+    assert_eq!(attempts(&mut world, 100, |_| {}), [0; 0]);
+
+    let rollout = &world.state.rollouts()[&neighbour];
+    let mut progress = rollout.progress.clone();
+    (progress.is_proven, progress.has_succeeded, progress.active_at) = (true, true, world.now);
+    let update =
+        RolloutUpdate { service: neighbour, expected: rollout.index, progress: Some(progress) };
+    world.try_run(Command::UpdateRollouts { updates: vec![update] }).unwrap();
+    assert_eq!(attempts(&mut world, HOURS, |_| {}), [1]);
+}
+
+#[test]
+fn two_secrets_that_have_failed_alone_are_tried_together() {
+    let mut world = fallen_back(false);
+    world.rotate_secret(1, BAD);
+    assert_eq!(attempts(&mut world, HOURS, |_| {}).len(), 1);
+}
+
+#[test]
+fn without_a_check_an_attempt_lasts_30_seconds_and_twice_as_long_as_the_failed_run() {
+    for (life, proof) in [(1, 30), (25, 50)] {
+        let mut world = world(Platform::Unit, "restart", false);
+        world.update(|spec| spec.update.monitor_millis = Some(28_000));
+        world.rotate(Value::ExitsAfter(life));
+        recover(&mut world);
+        world.set_value(world.current(), Value::Good);
+        world.try_run(Command::SetExpiry { id: secret(), version: OLD, at: world.now }).unwrap();
+        wait_until(&mut world, is_attempting);
+        let lasted = wait_until(&mut world, |world| !has_fallback(world));
+        assert!((proof..proof + 5).contains(&lasted), "{lasted}");
+    }
+}
+
+proptest! {
+    #![proptest_config(ProptestConfig { failure_persistence: None, rng_seed: RngSeed::Fixed(0), ..ProptestConfig::default() })]
+
+    #[test]
+    fn a_good_value_arrives_after_a_disturbance_without_a_command(
+        platform in prop::sample::select(&PLATFORMS[..]),
+        on_rotate in prop::sample::select(&["restart", "reload"][..]),
+        has_restart_policy in any::<bool>(),
+        life in 0..4u64,
+        disturbance in 1..170u64,
+    ) {
+        let mut world = world(platform, on_rotate, true);
+        world.has_restart_policy |= has_restart_policy;
+        world.rotate(Value::ExitsAfter(life));
+        let failed = attempts(&mut world, disturbance, |_| {}).len();
+        world.set_value(world.current(), Value::Good);
+        let later = attempts(&mut world, [60, 100, 170, 650][failed], |_| {}).len();
+        prop_assert_eq!(world.serving(), [world.current(); 3], "{:?}", world.phase());
+        prop_assert!(later <= 1 && world.min_serving >= 2);
+    }
+}
