@@ -15,10 +15,7 @@ impl Report<'_> {
         if self.is_harmless_attempt() {
             return Vec::new();
         }
-        let is_healed = self.facts.rollout.change.is_fallback
-            && *phase == Phase::Healthy
-            && self.failing_replicas().is_empty();
-        let failure = if is_healed { None } else { progress.failure.as_ref() };
+        let failure = progress.failure.as_ref().filter(|failure| !self.is_healed(failure));
         let mut problems = Vec::from_iter(failure.map(|failure| self.failure_problem(failure)));
         let has_steps = !progress.steps.is_empty();
         match phase {
@@ -37,6 +34,14 @@ impl Report<'_> {
             problems.push(self.line(ProblemKind::Restart, text, command));
         }
         problems
+    }
+
+    /// Whether the service has fallen back since, and has recovered. The rollback that follows is routine.
+    fn is_healed(&self, failure: &ServiceFailure) -> bool {
+        let mut fallbacks = self.facts.rollout.changes().filter(|change| change.is_fallback);
+        fallbacks.any(|change| change.revision >= failure.change.revision)
+            && self.assessment.phase == Phase::Healthy
+            && self.failing_replicas().is_empty()
     }
 
     /// Whether an attempt or the recovery from it is under way, and affects only its own replica while

@@ -52,6 +52,16 @@ fn only_the_failed_replica_is_restarted_and_nobody_is_paged() {
 }
 
 #[test]
+fn the_advised_rollback_pages_nobody() {
+    let mut world = fallen_back();
+    world.roll_back(version(1));
+    for _ in 0..90 {
+        world.wait(1);
+        assert_eq!(world.problems(), []);
+    }
+}
+
+#[test]
 fn a_replica_that_has_survived_a_read_of_the_bad_value_is_left_alone() {
     let mut world = units();
     world.rotate(Value::ExitsAfter(9999));
