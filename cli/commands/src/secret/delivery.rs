@@ -275,9 +275,10 @@ async fn watch_delivery(
     last: &mut v1::DeliveryProgress,
 ) -> Result<(), Status> {
     let mut stream = manager.api.watch_delivery(request.clone()).await?.into_inner();
+    let mut has_report = false;
     loop {
         match timeout(PROGRESS_INTERVAL, stream.message()).await {
-            Ok(Ok(Some(progress))) => *last = progress,
+            Ok(Ok(Some(progress))) => (*last, has_report) = (progress, true),
             Ok(Ok(None)) => break,
             Ok(Err(status)) => return Err(status),
             // Nothing is new, but the connection holds.
@@ -285,6 +286,12 @@ async fn watch_delivery(
         }
         console.waiting(&progress_line(last), patience.started.elapsed());
     }
+    check_last_report(has_report.then_some(last))
+}
+
+/// A stream that has ended proves a delivery only by a report in which no node is awaited.
+fn check_last_report(last: Option<&v1::DeliveryProgress>) -> Result<(), Status> {
+    let last = last.ok_or_else(|| Status::unavailable("the manager has sent no report"))?;
     if last.waiting.is_empty() {
         return Ok(());
     }
@@ -387,4 +394,15 @@ fn timeout_message(last: &v1::DeliveryProgress, timeout: Duration) -> String {
          'keyhole secret status'",
         humantime::format_duration(timeout)
     )
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_stream_without_a_report_is_no_delivery() {
+        assert!(check_last_report(None).is_err());
+        assert!(check_last_report(Some(&v1::DeliveryProgress::default())).is_ok());
+    }
 }
