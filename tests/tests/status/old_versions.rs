@@ -220,6 +220,19 @@ fn a_success_states_its_evidence_and_mentions_idle_services() {
 
 #[test]
 #[ignore = "needs root"]
+fn the_pin_of_a_running_task_ends_the_wait() {
+    let machine = machine();
+    machine.service("nightly", &["source=pw,version=1,target=previous", "pw"]);
+    let _task = machine.task("nightly");
+    let output =
+        machine.cluster.keyhole_with(["secret", "rotate", "--wait=read", "pw", "-"], b"two");
+    assert_eq!(output.code, 1, "{output:?}");
+    assert!(output.stderr.contains("nightly on "), "{output:?}");
+    assert!(output.stderr.contains("stay at version 1"), "{output:?}");
+}
+
+#[test]
+#[ignore = "needs root"]
 fn a_damaged_record_is_unknown_until_there_is_new_evidence() {
     let mut machine = machine();
     let run_job = |machine: &Machine| machine.task("jobs").text(machine.secret_path("pw")).unwrap();

@@ -3,7 +3,7 @@
 //! Invariant: a program that has exited has no old version either. So the evidence of health must be newer than
 //! the last old version.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
 use keyhole_client::manager::ManagerClient;
@@ -28,7 +28,9 @@ const MAX_LINES: usize = 20;
 struct PollResult {
     /// Maps each task with an old version to the names of the affected secrets.
     users: BTreeMap<String, Vec<String>>,
-    /// Whether any of them is known to have an old version. The others may be silent.
+    /// Those of them that have it only because of a pin. They are not awaited.
+    pinned: BTreeSet<String>,
+    /// Whether any user is known to have an old version. The others may be silent.
     is_use_certain: bool,
     /// The nodes that could not report a crash.
     silent: Vec<String>,
@@ -152,6 +154,7 @@ impl PollResult {
         for user in readers::users(status) {
             self.users.entry(user).or_default().push(name.clone());
         }
+        self.pinned.extend(readers::pinned_users(status));
         self.is_use_certain |=
             status.tasks.iter().any(|file| readers::uses_old(file) == Verdict::Yes);
         self.evidence.extend(prefixed(vec![readers::evidence(status)]));
@@ -202,7 +205,8 @@ impl PollResult {
         if let Some(rollout) = self.pending.first() {
             return Some(rollout.clone());
         }
-        let awaited: Vec<&String> = self.users.keys().chain(&self.silent).collect();
+        let users = self.users.keys().filter(|user| !self.pinned.contains(*user));
+        let awaited: Vec<&String> = users.chain(&self.silent).collect();
         Some(format!("{} left, such as {}", awaited.len(), awaited.first()?))
     }
 

@@ -174,6 +174,23 @@ pub(super) fn users(secret: &v1::SecretDelivery) -> Vec<String> {
     users
 }
 
+/// Those of the [`users`] whose only old version is that of a pin. No wait can change that.
+pub(super) fn pinned_users(secret: &v1::SecretDelivery) -> Vec<String> {
+    let is_pinned = |file: &v1::TaskDelivery| {
+        let mut pins = secret.idle.iter().filter(|pin| pin.reason() == idle_holder::Reason::Pin);
+        file.connected
+            && file.version == file.entitled
+            && pins.any(|pin| (&pin.service, pin.version) == (&file.service, file.version))
+    };
+    let pinned = by_task(secret).into_iter().filter_map(|files| {
+        let mut blocking = files.iter().filter(|file| uses_old(file) != Verdict::No).peekable();
+        let first = *blocking.peek()?;
+        (blocking.all(|file| is_pinned(file)) && describe_old_processes(&files).is_none())
+            .then(|| blocking_reason(first, secret.current))
+    });
+    pinned.collect()
+}
+
 /// Names the first process of a task that has an old version, and counts the others.
 fn describe_old_processes(files: &[&v1::TaskDelivery]) -> Option<String> {
     let file = files.first().filter(|file| file.connected)?;
