@@ -11,7 +11,7 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use keyhole_domain::{NodeId, OnRotate, ServiceId};
 use keyhole_proto::v1;
-use keyhole_rollout::Observation;
+use keyhole_rollout::{Observation, reload_retry_delay};
 use keyhole_state::{Platform, Rollout, State};
 
 pub(crate) use self::records::sanitize;
@@ -161,8 +161,8 @@ fn health_request(
         .map(|id| (id.to_string(), patterns.get(id).copied().unwrap_or_default().to_record()));
     let restarted_by_nodes =
         rollout.ordered_runs().filter(|replica| replica.platform != Platform::Pod);
-    let reload_retry_delay =
-        if purpose == Purpose::Advance { rollout.reload_retry_delay(clock::now()) } else { None };
+    let retry_delay =
+        reload_retry_delay(state, rollout, clock::now()).filter(|_| purpose == Purpose::Advance);
     Some(v1::HealthQuestion {
         service: service.name.to_string(),
         change: rollout.change.revision.index,
@@ -177,7 +177,7 @@ fn health_request(
             .collect(),
         may_act: purpose == Purpose::Advance && rollout.progress.pause.is_none(),
         never_stops: !service.spec.restarts(),
-        reload_retry_seconds: reload_retry_delay.map(|delay| delay.as_secs()),
+        reload_retry_seconds: retry_delay.map(|delay| delay.as_secs()),
         only_term: service.spec.on_rotate() == Some(OnRotate::TERMINATE),
     })
 }

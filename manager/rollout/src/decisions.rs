@@ -9,6 +9,7 @@
 //! | `phase` | How does the latest change stand? |
 //! | `attempt` | Does one replica of a service that has fallen back try the current versions? Do they work? |
 //! | `fallback` | Does the service go back to its last working versions? |
+//! | `reload` | When is a failed reload repeated? |
 //! | `canary` | Has a canary version passed? |
 
 mod attempt;
@@ -19,6 +20,7 @@ mod obstacles;
 mod pause;
 mod phase;
 mod queue;
+pub(crate) mod reload;
 
 use keyhole_state::{FallbackDecision, Finding, RolloutProgress};
 

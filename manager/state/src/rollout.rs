@@ -21,8 +21,6 @@ use crate::{
     Attempt, Command, Outcome, Rejection, RowKey, Service, ServiceSpec, State, WorkingVersions,
 };
 
-const MIN_RELOAD_RETRY_DELAY: Duration = Duration::from_secs(10);
-
 /// The time of a read is by the clock of its node.
 const CLOCK_MARGIN: Duration = Duration::from_secs(60);
 
@@ -269,13 +267,6 @@ impl Rollout {
         let mut causes = pause.iter().chain(recent.map(|failure| &failure.finding));
         let has_failed = causes.any(Finding::may_be_due_to_value) && !is_proven;
         (has_failed && !self.change.is_canary && !self.change.is_fallback).then_some(&self.change)
-    }
-
-    /// How long after a failed reload to repeat it, because only another reload runs a unit's probe. That
-    /// is safe once the change works elsewhere. The delay keeps growing, since a reload opens windows.
-    pub fn reload_retry_delay(&self, now: Timestamp) -> Option<Duration> {
-        let is_safe = self.progress.failure.is_some() && self.progress.is_proven;
-        is_safe.then(|| (now.since(self.change.at) / 2).max(MIN_RELOAD_RETRY_DELAY))
     }
 
     /// The earlier change with which this replica has failed, until the service has recovered.

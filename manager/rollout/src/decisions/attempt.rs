@@ -20,7 +20,7 @@ use crate::facts::{AttemptFacts, Condition, Evidence, Facts, ReplicaFacts};
 use crate::status::finding;
 
 /// The times from a recovery to the next attempt.
-const SCHEDULE: [Duration; 5] = [
+pub(super) const SCHEDULE: [Duration; 5] = [
     Duration::from_secs(15),
     Duration::from_secs(45),
     Duration::from_secs(120),

@@ -3,7 +3,7 @@
 use std::collections::BTreeSet;
 
 use keyhole_domain::{FailureAction, Timestamp, Version};
-use keyhole_rollout::{ExitStatus, FailedRestart, Phase};
+use keyhole_rollout::{ExitStatus, FailedRestart, Phase, reload_retry_delay};
 use keyhole_state::{Command, Platform, RolloutUpdate};
 use proptest::prelude::*;
 use proptest::test_runner::RngSeed;
@@ -231,6 +231,29 @@ fn without_a_check_an_attempt_lasts_30_seconds_and_twice_as_long_as_the_failed_r
         wait_until(&mut world, is_attempting);
         let lasted = wait_until(&mut world, |world| !has_fallback(world));
         assert!((proof..proof + 5).contains(&lasted), "{lasted}");
+    }
+}
+
+#[test]
+fn the_failed_reload_of_a_single_replica_is_repeated_on_the_schedule() {
+    for (stopped, expected) in [(2, &[15, 45, 120, 600, 3600][..]), (1, &[])] {
+        let mut world = World::new(Platform::Container, "reload");
+        (0..stopped).for_each(|replica| world.stop(replica, ExitStatus::Stopped));
+        world.rotate(Value::NeverHealthy);
+        let mut reloaded_at = world.now;
+        wait_until(&mut world, |world| world.rollout().unwrap().progress.failure.is_some());
+
+        let rollout = world.rollout().unwrap();
+        let mut delays = Vec::new();
+        for second in 0..HOURS {
+            let now = Timestamp(world.now.0 + second * 1_000_000_000);
+            let delay = reload_retry_delay(&world.state, rollout, now);
+            if let Some(delay) = delay.filter(|delay| now.since(reloaded_at) >= *delay) {
+                delays.push(delay.as_secs());
+                reloaded_at = now;
+            }
+        }
+        assert_eq!(delays, expected);
     }
 }
 
