@@ -289,7 +289,8 @@ fn an_attached_project_restarts_through_its_unit() {
 #[ignore = "needs root"]
 fn a_script_that_stops_a_project_does_not_end_its_rollout() {
     check_foreground_unit(
-        "ExecStart=keyhole docker compose up\n\
+        "ExecStartPre=sh -c 'keyhole docker compose down || true'\n\
+         ExecStart=keyhole docker compose up\n\
          ExecStop=sh -c 'keyhole docker compose stop; keyhole docker compose down; echo stopped'",
     );
 }

@@ -326,6 +326,14 @@ fn retire(
             found.name
         )));
         return;
+    } else if matches!(owner, Owner::Project(_)) && found.is_restarting {
+        // A unit may run `down` in any way as a part of that very restart.
+        steps.push(PlanStep::Warn(format!(
+            "service {0} stays in Keyhole, because its restart for a new version is under way; \
+             remove it with 'keyhole service rm {0}'",
+            found.name
+        )));
+        return;
     } else {
         let was_retired = std::mem::replace(&mut record.is_retired, true);
         drop_unmodified_grants(&mut record, &mut spec);

@@ -275,6 +275,15 @@ fn down_keeps_a_service_that_has_fallen_back() {
 }
 
 #[test]
+fn down_keeps_a_service_during_its_restart() {
+    let mut keyhole = Keyhole::new(5);
+    keyhole.run(&up(&["pw"]));
+    keyhole.facts.services.get_mut("shop_web").unwrap().is_restarting = true;
+    assert!(keyhole.run(&down()).is_empty());
+    assert!(keyhole.warnings[0].contains("its restart"));
+}
+
+#[test]
 fn an_operators_list_of_machines_is_never_extended() {
     let mut keyhole = Keyhole::new(2);
     keyhole.run(&up(&["pw"]));

@@ -244,6 +244,7 @@ pub(super) fn info(scoped: ScopedState<'_>, service: &Service) -> v1::ServiceInf
         tasks: retained.tasks.iter().map(ToString::to_string).collect(),
         grants: retained.grants.iter().map(|grant| grant_info(scoped, grant)).collect(),
     });
+    let rollout = state.rollouts().get(&service.id);
     v1::ServiceInfo {
         id: service.id.to_string(),
         name: service.name.to_string(),
@@ -254,8 +255,10 @@ pub(super) fn info(scoped: ScopedState<'_>, service: &Service) -> v1::ServiceInf
         previous: service.previous.as_ref().map(|before| spec_info(scoped, before)),
         running: u32::try_from(running).unwrap_or(u32::MAX),
         retained: retained.collect(),
-        has_failed_rollout: state.rollouts().get(&service.id).is_some_and(can_be_dismissed),
+        has_failed_rollout: rollout.is_some_and(can_be_dismissed),
         has_fallback: service.fallback.is_some(),
+        is_restarting: service.spec.restarts()
+            && rollout.is_some_and(|one| !one.progress.steps.is_empty()),
     }
 }
 
