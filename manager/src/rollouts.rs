@@ -161,8 +161,11 @@ fn health_request(
         .map(|id| (id.to_string(), patterns.get(id).copied().unwrap_or_default().to_record()));
     let restarted_by_nodes =
         rollout.ordered_runs().filter(|replica| replica.platform != Platform::Pod);
-    let retry_delay =
-        reload_retry_delay(state, rollout, clock::now()).filter(|_| purpose == Purpose::Advance);
+    let retry_delay = if purpose == Purpose::Advance {
+        reload_retry_delay(state, rollout, clock::now())
+    } else {
+        None
+    };
     Some(v1::HealthQuestion {
         service: service.name.to_string(),
         change: rollout.change.revision.index,

@@ -99,7 +99,7 @@ fn skipped(facts: &Facts<'_>, fallback: &Fallback) -> usize {
 fn new_evidence(facts: &Facts<'_>, fallback: &Fallback) -> Option<Evidence> {
     // A rollout remembers four changes, so the last attempt may be before the oldest of them.
     let earlier = &facts.rollout.earlier;
-    let forgotten = earlier.first().filter(|_| fallback.failed_attempts > 0);
+    let forgotten = if fallback.failed_attempts > 0 { earlier.first() } else { None };
     let last_attempt = earlier.iter().rfind(|change| change.is_canary).or(forgotten);
     let tried_at = last_attempt.map_or(Timestamp::default(), |change| change.at);
     let mut evidence = facts.evidence.iter();
@@ -118,14 +118,13 @@ fn spare_replica<'a>(facts: &'a Facts<'_>, phase: &Phase) -> Option<&'a ReplicaF
     };
     let has_canary =
         facts.rollout.change.is_canary || facts.replicas.all.iter().any(|one| one.is_canary);
-    if *phase != Phase::Healthy || has_canary || spec.on_rotate().is_none() {
+    let can_spare_one = *phase == Phase::Healthy && serving(facts).count() >= min_serving;
+    if !can_spare_one || has_canary || spec.on_rotate().is_none() {
         return None;
     }
     let cause = &facts.service.fallback.as_ref()?.cause.replica;
     let candidates = serving(facts).filter(|replica| replica.can_update);
-    let spare =
-        candidates.max_by_key(|one| (one.is_checked, one.id.is_same_slot(cause), one.started_at));
-    spare.filter(|_| serving(facts).count() >= min_serving)
+    candidates.max_by_key(|one| (one.is_checked, one.id.is_same_slot(cause), one.started_at))
 }
 
 fn serving<'a>(facts: &'a Facts<'_>) -> impl Iterator<Item = &'a ReplicaFacts> {

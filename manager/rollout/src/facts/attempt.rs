@@ -67,7 +67,7 @@ fn failed_step(attempt: &Attempt, replicas: &Replicas, steps: &[StepFacts]) -> O
         }
     }
     let own = steps.iter().find(|entry| entry.step.replica.is_same_slot(&attempt.replica))?;
-    own.status.finding().filter(|_| own.status.is_broken()).cloned()
+    if own.status.is_broken() { own.status.finding().cloned() } else { None }
 }
 
 /// A reason to think that the current versions may work now, or are needed.
