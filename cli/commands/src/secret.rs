@@ -16,6 +16,7 @@ mod rotate;
 mod show;
 pub(crate) mod status;
 mod values;
+mod witnesses;
 
 pub(crate) use delivery::WaitOptions;
 

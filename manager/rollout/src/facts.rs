@@ -10,6 +10,7 @@
 //! | `slot`, `successor` | What runs in a replica's place now? Must anything run there? |
 //! | `failure`, `history` | What has a change broken, and has that recovered? What must the next poll know? |
 //! | `step`, `revival` | How far has each step come? Which crashed replicas does Keyhole start? |
+//! | `restart_loop` | Does a platform keep starting a replica that no change has broken? |
 //! | `fallback`, `attempt`, `canary` | How do a fallback's older versions fare, the current ones, or a canary version? |
 
 mod attempt;
@@ -22,6 +23,7 @@ mod history;
 mod order;
 mod poll;
 mod replica;
+mod restart_loop;
 mod revival;
 mod slot;
 mod step;
@@ -78,6 +80,8 @@ pub(crate) struct Facts<'a> {
     pub(crate) longest_crashed_run: Duration,
     /// Whether a replica has taken the change by a signal or reload, and has passed.
     pub(crate) has_notification_passed: bool,
+    /// A node on which a replica keeps exiting and starting again.
+    pub(crate) restart_loop: Option<NodeId>,
     /// During a fallback, a replica that fails although it has the older versions.
     pub(crate) fallback_failure: Option<Finding>,
     /// Whether a replica has failed with the older versions of a present or recent fallback.
@@ -116,6 +120,7 @@ impl<'a> Facts<'a> {
             outdated_one_shots: revival::outdated_one_shots(poll),
             longest_crashed_run: faults::longest_crashed_run(poll),
             has_notification_passed: step::has_notification_passed(poll, &replicas),
+            restart_loop: restart_loop::node(poll, &replicas),
             fallback_failure: fallback::failure(poll, &replicas, history.judged_until),
             have_older_versions_failed: fallback::have_older_versions_failed(poll, &replicas),
             evidence: fallback.map(|active| attempt::evidence(poll, active)).unwrap_or_default(),

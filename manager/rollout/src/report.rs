@@ -108,6 +108,36 @@ impl<'a> Report<'a> {
         is_decisive || fallback.is_some() || rollout.attempt.is_some()
     }
 
+    /// Whether the service has `--on-rotate`, and no replica has proven the latest change. A job cannot.
+    pub fn needs_witness(&self) -> bool {
+        let Facts { service, rollout, replicas, .. } = &self.facts;
+        // A rollback from a fallback changes no file, so the replicas receive nothing.
+        let is_witness = |one: &ReplicaFacts| {
+            let had_files = one.has_read && !one.has_received && !one.is_outdated;
+            one.has_proven || (had_files && one.status == Status::Passed)
+        };
+        let has_only_jobs = !replicas.all.is_empty() && replicas.servers().next().is_none();
+        service.spec.on_rotate().is_some()
+            && !(rollout.change.is_canary || rollout.progress.has_succeeded || has_only_jobs)
+            && !replicas.all.iter().any(is_witness)
+    }
+
+    /// Why a witness is still to come, although the rollout has nothing to wait for.
+    pub fn awaited_witness(&self) -> Option<String> {
+        if self.assessment.phase != Phase::Healthy || !self.needs_witness() {
+            return None;
+        }
+        if let Some(node) = self.facts.restart_loop {
+            let hostname = self.hostname(node);
+            return Some(format!(
+                "its tasks on {hostname} keep exiting, and none has proven the new version"
+            ));
+        }
+        let replicas = self.facts.replicas.all.iter();
+        let mut readers = replicas.filter(|replica| replica.is_restartable && replica.has_read);
+        Some(self.describe(readers.find_map(|replica| replica.status.finding())?))
+    }
+
     /// When a service that has fallen back and recovered tries the current versions again.
     pub fn next_attempt(&self) -> Option<String> {
         let left = time_to_next_attempt(&self.facts, &self.assessment.phase)?;

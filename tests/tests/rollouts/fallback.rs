@@ -48,3 +48,9 @@ fn a_key_pair_and_a_template_fall_back_as_a_whole() {
 fn a_good_value_arrives_after_an_outage_without_a_command() {
     run(&["short_outage"]);
 }
+
+#[test]
+#[ignore = "needs root"]
+fn a_wait_does_not_succeed_without_a_witness() {
+    run(&["restart_loop", "removed_during_its_restart"]);
+}

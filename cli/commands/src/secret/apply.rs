@@ -129,6 +129,7 @@ impl SecretApplyArgs {
         for secret in &applied {
             console.line(&secret.to_string())?;
         }
+        let is_unchanged = applied.iter().all(|outcome| outcome.change != SecretChange::Rotated);
         let changed: Vec<_> = applied.into_iter().map(|applied| applied.secret).collect();
         console.print(&result_lines(&changed))?;
         self.expiry.print_warnings(console, &changed);
@@ -137,7 +138,7 @@ impl SecretApplyArgs {
             self.expiry.print_warnings(console, &canaries);
             return self.canary.run(global, manager, &canaries, &self.wait, console).await;
         }
-        self.wait.run(&mut manager, console, &changed).await
+        self.wait.for_unchanged(is_unchanged).run(&mut manager, console, &changed).await
     }
 }
 

@@ -15,6 +15,7 @@ use tonic::Status;
 
 use super::patience::{MANAGER_TIMEOUT, Patience};
 use super::read_wait;
+use super::witnesses::MissingWitnesses;
 
 /// Options for waiting until a change has reached the nodes.
 #[derive(Debug, Args)]
@@ -31,6 +32,9 @@ pub(crate) struct WaitOptions {
     /// Whether `wait_timeout` is Keyhole's own, so that nobody has asked to wait for offline nodes.
     #[arg(skip)]
     is_default_timeout: bool,
+    /// Whether the command has changed no value.
+    #[arg(skip)]
+    is_unchanged: bool,
 }
 
 /// What `--wait` waits for.
@@ -73,6 +77,7 @@ impl WaitOptions {
             wait_timeout: Some(timeout),
             is_quiet: false,
             is_default_timeout: true,
+            is_unchanged: false,
         }
     }
 
@@ -88,6 +93,10 @@ impl WaitOptions {
     /// These options with `--wait` as the default, and without the final report.
     pub(super) fn enabled_by_default(&self) -> Self {
         Self { wait: self.wait.or(Some(WaitFor::Delivery)), is_quiet: true, ..*self }
+    }
+
+    pub(super) fn for_unchanged(&self, is_unchanged: bool) -> Self {
+        Self { is_unchanged, ..*self }
     }
 
     pub(super) fn timeout(&self) -> Option<Duration> {
@@ -153,6 +162,13 @@ impl WaitOptions {
             return self.wait_for_delivery(manager, console, &request).await;
         }
 
+        // A service may be removed as soon as its node has the change. After an error, a later poll must do.
+        let mut witnesses = MissingWitnesses::default();
+        if let Ok(list) = rollouts(manager, changed).await {
+            witnesses.update(&list.get_ref().rollouts);
+        }
+        let witnesses = if self.is_unchanged { None } else { Some(witnesses) };
+
         // While a node is offline, a failure on the others must still end the wait.
         let patience = &mut Patience::new(self.wait_timeout);
         let progress =
@@ -162,7 +178,7 @@ impl WaitOptions {
             require_delivered(&progress)
                 .map_err(|failure| failure.with_details([note.to_owned()]))?;
         }
-        let outcome = read_wait::run(manager, console, changed, patience).await;
+        let outcome = read_wait::run(manager, console, changed, patience, witnesses).await;
         if progress.unreachable.is_empty() {
             return outcome;
         }

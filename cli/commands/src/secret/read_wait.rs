@@ -16,11 +16,14 @@ use tokio::time::{Instant, sleep};
 use tonic::Status;
 
 use super::patience::Patience;
+use super::witnesses::MissingWitnesses;
 use super::{advice, readers};
 
 const POLL_INTERVAL: Duration = Duration::from_millis(500);
 /// A short `--wait-timeout` must not fail only because the last program has to be watched for a moment.
 const GRACE_PERIOD: Duration = Duration::from_secs(3);
+/// Without `--wait-timeout`, a service that keeps restarting gets as long as a rollout until it is late.
+const WITNESS_TIMEOUT: Duration = Duration::from_secs(300);
 /// How many lines of one kind an error has.
 const MAX_LINES: usize = 20;
 
@@ -48,11 +51,13 @@ struct PollResult {
     evidence: Vec<String>,
 }
 
+/// `witnesses` is `None` for a command that has changed no value, and therefore has nothing to prove.
 pub(super) async fn run(
     manager: &mut ManagerClient,
     console: &mut Console,
     changed: &[v1::SecretChanged],
     patience: &mut Patience,
+    mut witnesses: Option<MissingWitnesses>,
 ) -> Result<(), Failure> {
     let Patience { started, limit: timeout, .. } = *patience;
     let mut clear_since = None;
@@ -69,6 +74,12 @@ pub(super) async fn run(
         patience.note_answer();
 
         let mut result = PollResult::new(changed, statuses, &list.rollouts)?;
+        let mut is_late = list.rollouts.iter().any(|rollout| rollout.is_late);
+        if let Some(witnesses) = &mut witnesses {
+            result.require_witnesses(witnesses, &list.rollouts);
+            is_late |= started.elapsed() > WITNESS_TIMEOUT
+                && list.rollouts.iter().any(|rollout| rollout.awaited_witness.is_some());
+        }
         let is_clear = result.users.is_empty() && result.silent.is_empty();
         clear_since = is_clear.then(|| clear_since.unwrap_or(polled_at));
         if clear_since.is_some_and(|since| polled_at - since < Duration::from_nanos(list.age)) {
@@ -78,7 +89,7 @@ pub(super) async fn run(
         let grace = if result.users.is_empty() { GRACE_PERIOD } else { Duration::ZERO };
         let timed_out = match timeout {
             Some(limit) => started.elapsed() >= limit.saturating_add(grace),
-            None => list.rollouts.iter().any(|rollout| rollout.is_late),
+            None => is_late,
         };
         let is_open = result.failures.is_empty() && result.unknown.is_empty();
         let recovering = list.rollouts.iter().find(|rollout| rollout.is_recovering);
@@ -196,6 +207,25 @@ impl PollResult {
         for line in &rollout.advice {
             if !self.rollout_advice.contains(line) {
                 self.rollout_advice.push(line.clone());
+            }
+        }
+    }
+
+    fn require_witnesses(&mut self, missing: &mut MissingWitnesses, rollouts: &[v1::RolloutInfo]) {
+        for service in missing.update(rollouts) {
+            self.unknown.push(format!(
+                "{service}: the service or its --on-rotate was removed before a task had proven the \
+                 new version; check the application yourself"
+            ));
+        }
+        for v1::RolloutInfo { service, awaited_witness, .. } in rollouts {
+            let Some(reason) = awaited_witness else { continue };
+            if service.is_empty() {
+                self.pending.push(format!("a service outside your scope: {reason}"));
+            } else {
+                self.pending.push(format!("{service}: {reason}"));
+                let advice = "check the program's log, and list the tasks: keyhole service ps";
+                self.rollout_advice.push(format!("{advice} {service}"));
             }
         }
     }

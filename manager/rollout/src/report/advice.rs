@@ -61,6 +61,8 @@ impl Report<'_> {
         let unread = self.passed().filter(|replica| replica.is_unread_successor);
         if let Some(list) = self.list(unread.map(|replica| &replica.id)) {
             remarks.push(format!("the new version has not been read yet by {list}"));
+        } else if self.needs_witness() && self.awaited_witness().is_none() {
+            remarks.push("the new version is unproven, because no running task has read it".into());
         }
         for (id, owner) in self.facts.owners {
             if let Replacement::CannotRoll(reason) = owner.replacement {

@@ -12,6 +12,7 @@ mod notifications;
 mod pods;
 mod properties;
 mod steps;
+mod witness;
 mod world;
 
 use keyhole_domain::Version;

@@ -97,6 +97,7 @@ fn with_fallback(
     info.set_phase(rollout_info::Phase::Failed);
     info.has_fallen_back = true;
     if scoped.service(id).is_some() {
+        info.needs_witness = true;
         let outcome = match phase {
             rollout_info::Phase::Healthy => "it has recovered",
             _ => "since then",
@@ -218,7 +219,10 @@ fn info(scoped: ScopedState<'_>, observed: &ObservedRollout) -> Option<v1::Rollo
         ..Default::default()
     };
     if scoped.service(service.id).is_none() {
-        return (phase != rollout_info::Phase::Healthy).then_some(info);
+        let awaited_witness =
+            report.awaited_witness().map(|_| "it has not proven the change".to_owned());
+        let is_open = phase != rollout_info::Phase::Healthy || awaited_witness.is_some();
+        return is_open.then_some(v1::RolloutInfo { awaited_witness, ..info });
     }
     let canaries =
         state.tasks_of_service(service.id).with_ended().filter(|task| state.is_canary(task));
@@ -242,6 +246,8 @@ fn info(scoped: ScopedState<'_>, observed: &ObservedRollout) -> Option<v1::Rollo
         restart_warning: report.restart_warning(),
         silent_node: report.silent_node(),
         canary_doubts: doubts.collect(),
+        needs_witness: report.needs_witness(),
+        awaited_witness: report.awaited_witness(),
         is_paused: report.assessment.progress.pause.is_some(),
         ..info
     })
