@@ -7,7 +7,7 @@ use keyhole_state::{Finding, FindingKind};
 
 use super::blame::{CRASH_LOOP_PERIOD, is_crash, is_crash_loop, suspect};
 use super::poll::Poll;
-use super::replica::{Condition, Replicas};
+use super::replica::{Condition, ReplicaFacts, Replicas};
 use crate::status::{Status, finding};
 
 /// A check that fails for a shorter time is no reason to try a value that has failed.
@@ -56,7 +56,16 @@ pub(super) fn have_older_versions_failed(poll: Poll<'_>, replicas: &Replicas) ->
     let exits = poll.observed.exits.iter();
     let mut failed = exits.filter(|exit| is_crash(poll, exit) || exit.needs_start());
     failed.any(|exit| suspect(poll, exit).is_some_and(|change| change.is_fallback))
-        || replicas
-            .servers()
-            .any(|replica| replica.condition == Condition::Down && replica.is_outdated)
+        || replicas.servers().any(|replica| is_unhealthy_with_older_versions(poll, replica))
+}
+
+fn is_unhealthy_with_older_versions(poll: Poll<'_>, replica: &ReplicaFacts) -> bool {
+    if !poll.is_in_fallback() {
+        return replica.condition == Condition::Down && replica.is_outdated;
+    }
+    // A replica that has tried the current versions takes a while to return from them.
+    let mut steps = poll.rollout.progress.steps.iter();
+    let is_returning =
+        replica.is_outdated || steps.any(|step| step.replica.is_same_slot(&replica.id));
+    replica.is_unhealthy() && !replica.is_canary && !is_returning
 }

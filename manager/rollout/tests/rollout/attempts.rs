@@ -88,6 +88,26 @@ fn a_successful_attempt_pages_nobody() {
 }
 
 #[test]
+fn an_attempt_does_not_hide_a_replica_that_is_unhealthy_with_the_older_version() {
+    let mut world = world(Platform::Container, "restart", true);
+    world.rotate(Value::NeverHealthy);
+    wait_until(&mut world, is_attempting);
+    world.wait(3);
+    assert_eq!(world.problems(), []);
+    let other = (0..3).find(|replica| world.serves(&world.apps[*replica])).unwrap();
+    world.apps[other].fails_checks = true;
+    assert_ne!(world.problems(), []);
+}
+
+#[test]
+fn the_return_of_an_unhealthy_container_from_its_attempt_pages_nobody() {
+    let mut world = world(Platform::Container, "restart", true);
+    world.rotate(Value::NeverHealthy);
+    wait_until(&mut world, is_attempting);
+    attempts(&mut world, 200, |world| assert_eq!(world.problems(), []));
+}
+
+#[test]
 fn the_next_attempt_is_announced() {
     let mut world = fallen_back(true);
     let announced = world.report(|report| report.next_attempt()).unwrap().unwrap();

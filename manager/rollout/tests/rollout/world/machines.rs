@@ -32,6 +32,8 @@ pub(crate) struct App {
     has_power: bool,
     /// Since when its platform has not answered.
     pub(crate) unknown_since: Option<Timestamp>,
+    /// Whether its health check fails, whatever its files are.
+    pub(crate) fails_checks: bool,
     /// How long a survey takes. Meanwhile, the node answers with the previous one.
     pub(crate) survey_seconds: u64,
     survey: Option<Survey>,
@@ -77,6 +79,7 @@ impl World {
             is_offline: false,
             has_power: false,
             unknown_since: None,
+            fails_checks: false,
             survey_seconds: 0,
             survey: None,
             cache: (versions, self.state.revision()),
@@ -407,6 +410,9 @@ impl World {
                 last_at: Timestamp(app.read_at.0 + count * SECOND),
                 status: ExitStatus::Code(1),
             });
+        }
+        if app.fails_checks {
+            replica.health = Health::Unhealthy;
         }
         if let Some(since) = app.unknown_since {
             replica.health = Health::Unknown;
