@@ -9,6 +9,7 @@ use std::time::Duration;
 
 use keyhole_domain::{NodeId, shell_quote};
 use keyhole_evidence::{NO_CONTAINER, is_in_project};
+use keyhole_state::problems::FallbackOutlook;
 use keyhole_state::{
     Finding, FindingKind, OwnerRef, Platform, ReplicaRef, Rollout, RolloutChange, ScopedState,
     Service, Task,
@@ -138,11 +139,28 @@ impl<'a> Report<'a> {
         Some(self.describe(readers.find_map(|replica| replica.status.finding())?))
     }
 
-    /// When a service that has fallen back and recovered tries the current versions again.
-    pub fn next_attempt(&self) -> Option<String> {
-        let left = time_to_next_attempt(&self.facts, &self.assessment.phase)?;
-        let left = humantime::format_duration(Duration::from_secs_f64(left.as_secs_f64().ceil()));
-        Some(format!("one replica tries the current version again in {left}"))
+    /// The default unless the service has fallen back.
+    pub fn fallback_outlook(&self) -> FallbackOutlook {
+        if self.facts.state.active_fallback(self.facts.service).is_none() {
+            return FallbackOutlook::default();
+        }
+        let phase = &self.assessment.phase;
+        let are_older_versions_failing = self.facts.fallback_failure.is_some()
+            || (self.facts.have_older_versions_failed && *phase != Phase::Healthy);
+        let next_attempt = if are_older_versions_failing {
+            Some("the older version fails too, so it tries both in turn".to_owned())
+        } else if self.facts.attempt.is_some() {
+            Some("one replica is trying the current version again".to_owned())
+        } else if let Some(left) = time_to_next_attempt(&self.facts, phase) {
+            let left = Duration::from_secs_f64(left.as_secs_f64().ceil());
+            let left = humantime::format_duration(left);
+            Some(format!("one replica tries the current version again in {left}"))
+        } else if *phase == Phase::Healthy {
+            Some("no attempt with the current version is planned until you retry it".to_owned())
+        } else {
+            None
+        };
+        FallbackOutlook { next_attempt, are_older_versions_failing }
     }
 
     /// Whether the rollout only needs more time.

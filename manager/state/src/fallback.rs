@@ -149,6 +149,10 @@ impl State {
         parts.filter_map(|part| self.secrets.get(&part.secret)?.expiry(part.version)).min()
     }
 
+    pub fn has_expired(&self, value: ValueKey, now: Timestamp) -> bool {
+        self.first_expiry(value).is_some_and(|at| at <= now)
+    }
+
     /// The versions to which a rollout's service can fall back. Empty if there are none.
     pub fn fallback_targets(
         &self,
@@ -160,7 +164,7 @@ impl State {
         let is_unusable = |value: ValueKey| {
             let changed = ChangedSecret { id: value.secret, previous: Some(value.version) };
             !self.may_return(value)
-                || self.first_expiry(value).is_some_and(|at| at <= now)
+                || self.has_expired(value, now)
                 || progress.down_before.contains(&changed)
         };
         self.remove_changes(&mut versions, is_unusable);

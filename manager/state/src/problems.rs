@@ -26,6 +26,7 @@ pub use facts::{
     ClusterFacts, Expiry, LateOpens, ManagerFacts, NodePollResult, OldVersionUse, Outage,
     ProblemFacts, RefusedStart, RotatorFacts, SectionFacts, TaskWithoutFiles, UnknownVersionUse,
 };
+pub use fallbacks::FallbackOutlook;
 pub use kind::{Problem, ProblemKind, Severity, Symptom};
 
 const SECOND_NANOS: u64 = 1_000_000_000;

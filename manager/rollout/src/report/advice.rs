@@ -1,14 +1,14 @@
 //! What an operator can do about an assessment.
 //!
 //! Invariant: a rollback is advised only with evidence against the change, and never to a version that is
-//! revoked or leaked, or with which the service was down.
+//! revoked, leaked or expired, or with which the service was or is down.
 
-use keyhole_domain::{OnRotate, rollback_command};
+use keyhole_domain::{OnRotate, ValueKey, rollback_command};
 use keyhole_state::{Finding, FindingKind, Platform, ReplicaRef, RolloutChange};
 
 use super::{Report, explain_downtime};
 use crate::decisions::{Assessment, Phase, can_fall_back};
-use crate::facts::Facts;
+use crate::facts::{Facts, ReplicaFacts};
 use crate::observation::Replacement;
 
 /// A command, with its purpose.
@@ -173,10 +173,18 @@ impl Report<'_> {
             let purpose = "it was down before this change, too, so check the program's log, and list the tasks";
             return (purpose, self.ps_command());
         }
+        let mut older = facts.replicas.servers().filter(|replica| replica.is_outdated);
+        if facts.have_older_versions_failed && older.all(ReplicaFacts::is_unhealthy) {
+            let purpose =
+                "the older version fails too, so check the program's log, and list the tasks";
+            return (purpose, self.ps_command());
+        }
         let rollback_targets = change.secrets.iter().filter_map(|changed| {
             let secret = self.viewer.secret(changed.id)?;
             let version = facts.state.check_rollback(secret.id, Some(changed.previous?)).ok()?;
-            (!secret.versions.get(version)?.is_leaked).then_some((&secret.name, version))
+            let is_unusable = secret.versions.get(version)?.is_leaked
+                || facts.state.has_expired(ValueKey { secret: secret.id, version }, facts.now);
+            (!is_unusable).then_some((&secret.name, version))
         });
         match &Vec::from_iter(rollback_targets)[..] {
             [] => ("check the program's log, and list the tasks", self.ps_command()),

@@ -89,6 +89,7 @@ impl Report<'_> {
         Problem {
             at: change.at,
             names,
+            symptom: self.fallback_symptom(change),
             hostname: self.hostname(finding.replica.node),
             explains,
             ..Problem::with_purpose(kind, service.name.as_str(), &effect, &purpose, command)
@@ -121,7 +122,16 @@ impl Report<'_> {
     fn stalled_problem(&self, (purpose, command): Remedy) -> Problem {
         let summary = self.summary().unwrap_or_default();
         let problem = self.line(ProblemKind::Restart, format!("{summary}; {purpose}"), command);
-        Problem { effect: Some(summary), ..problem }
+        let symptom = self.fallback_symptom(&self.facts.rollout.change);
+        Problem { effect: Some(summary), symptom, ..problem }
+    }
+
+    /// Makes a line a part of the fallback's entry, if it is about the same secrets.
+    fn fallback_symptom(&self, change: &RolloutChange) -> Option<Symptom> {
+        let Facts { state, service, .. } = self.facts;
+        let versions = &state.active_fallback(service)?.versions;
+        let is_same_failure = change.secrets.iter().any(|secret| versions.contains_key(&secret.id));
+        is_same_failure.then_some(Symptom::FailedValue(service.id))
     }
 
     fn progress_problem(&self) -> Problem {

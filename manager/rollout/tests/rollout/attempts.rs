@@ -76,7 +76,7 @@ fn a_bad_value_gets_five_attempts_in_one_replica_and_pages_nobody() {
     assert_eq!(delays, [15, 45, 120, 600, 3600]);
     let harmed = BTreeSet::from_iter(world.exits.iter().map(|exit| exit.id.node));
     assert_eq!((harmed.len(), world.min_serving, world.serving()), (1, 2, vec![OLD; 3]));
-    assert_eq!(world.report(|report| report.next_attempt()), Some(None));
+    assert!(world.status()[0].text.contains("no attempt"));
 }
 
 #[test]
@@ -110,9 +110,9 @@ fn the_return_of_an_unhealthy_container_from_its_attempt_pages_nobody() {
 #[test]
 fn the_next_attempt_is_announced() {
     let mut world = fallen_back(true);
-    let announced = world.report(|report| report.next_attempt()).unwrap().unwrap();
+    let announced = world.status().remove(0).text;
     let waited = wait_until(&mut world, is_attempting);
-    assert!(announced.ends_with(&format!("again in {waited}s")), "{announced}");
+    assert!(announced.contains(&format!("again in {waited}s;")), "{announced}");
 }
 
 #[test]

@@ -2,6 +2,7 @@
 
 #![expect(clippy::unwrap_used, reason = "a step that fails here fails the test")]
 
+mod advice;
 mod attempts;
 mod canary;
 mod fallback;

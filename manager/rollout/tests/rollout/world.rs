@@ -7,7 +7,7 @@ use keyhole_domain::{
     Timestamp, ValueKey, Version,
 };
 use keyhole_rollout::{Exit, FailedRestart, Phase, Receipt, ReplicaState, Report};
-use keyhole_state::problems::{Problem, ProblemKind};
+use keyhole_state::problems::{Problem, ProblemFacts, ProblemKind};
 use keyhole_state::*;
 
 pub(crate) use machines::App;
@@ -332,6 +332,20 @@ impl World {
 
     pub(crate) fn problems(&self) -> Vec<Problem> {
         self.report(|report| report.problems()).unwrap_or_default()
+    }
+
+    /// What `keyhole status` lists about the service.
+    pub(crate) fn status(&self) -> Vec<Problem> {
+        let outlook = self.report(|report| (service(), report.fallback_outlook()));
+        let facts = ProblemFacts {
+            now: self.now,
+            rollouts: self.problems(),
+            fallbacks: outlook.into_iter().collect(),
+            ..Default::default()
+        };
+        let mut problems = problems::problems(self.state.scoped_to(&Scope::ALL), &facts);
+        problems.retain(|problem| problem.name == "web");
+        problems
     }
 
     pub(crate) fn problem(&self, kind: ProblemKind) -> Option<Problem> {

@@ -80,7 +80,7 @@ pub(crate) async fn list(
         facts.kubernetes = Some(found.collect());
     }
     if is_current {
-        facts.rollouts = rollouts::problems(manager, by, viewer.scope).await;
+        rollouts::add_problems(manager, by, viewer.scope, &mut facts).await;
     }
     add_secrets(manager, by, viewer, &mut facts).await;
     let sections = add_sections(&sessions, viewer.scope, &mut facts);

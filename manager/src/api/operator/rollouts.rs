@@ -10,7 +10,7 @@ use std::time::Duration;
 use keyhole_domain::{SecretId, ServiceId};
 use keyhole_proto::v1::{self, replica_info, rollout_info};
 use keyhole_rollout::{Phase, ReplicaState, Report};
-use keyhole_state::problems::Problem;
+use keyhole_state::problems::ProblemFacts;
 use keyhole_state::{FindingKind, LookupIntent, Rollout, Scope, ScopedState, State};
 use tonic::Status;
 
@@ -61,7 +61,7 @@ pub(super) async fn status(
     let describe = if request.with_replicas { info_with_replicas } else { info };
     let rollouts = manager.read_scoped(by, |scoped| {
         let described = observed.iter().filter_map(|observed| {
-            with_fallback(scoped, observed.rollout.service, &secrets, describe(scoped, observed))
+            with_fallback(scoped, observed, &secrets, describe(scoped, observed))
         });
         described.collect()
     });
@@ -76,11 +76,12 @@ pub(super) async fn status(
 /// request without `secrets` is about all of them.
 fn with_fallback(
     scoped: ScopedState<'_>,
-    id: ServiceId,
+    ObservedRollout { rollout, observation, .. }: &ObservedRollout,
     secrets: &[SecretId],
     info: Option<v1::RolloutInfo>,
 ) -> Option<v1::RolloutInfo> {
     let state = scoped.state;
+    let id = rollout.service;
     let service = state.services().get(&id)?;
     let mut asked = secrets.iter().filter_map(|id| state.secrets().get(id));
     let is_concerned = secrets.is_empty()
@@ -102,12 +103,13 @@ fn with_fallback(
             rollout_info::Phase::Healthy => "it has recovered",
             _ => "since then",
         };
+        let outlook = Report::new(scoped, service, rollout, observation).fallback_outlook();
         let health = info.summary.replace(scoped.describe_fallback(fallback));
-        let lines = health
-            .map(|text| (outcome, text))
-            .into_iter()
-            .chain(scoped.fallback_remedies(fallback));
-        info.advice = lines.map(|(heading, text)| format!("{heading}: {text}")).collect();
+        info.advice = Vec::from_iter(health.map(|text| format!("{outcome}: {text}")));
+        info.advice.extend(outlook.next_attempt.clone());
+        for (purpose, command) in scoped.fallback_remedies(fallback, &outlook, observation.now) {
+            info.advice.push(format!("{purpose}: {command}"));
+        }
     }
     Some(info)
 }
@@ -183,7 +185,7 @@ fn service_uptake(
     let service = scoped.state.services().get(&observed.rollout.service)?;
     let report = Report::new(scoped, service, &observed.rollout, &observed.observation);
     let is_updating = report.is_notifying() || !report.assessment.progress.steps.is_empty();
-    Some(match with_fallback(scoped, service.id, &[secret], info(scoped, observed))?.phase() {
+    Some(match with_fallback(scoped, observed, &[secret], info(scoped, observed))?.phase() {
         rollout_info::Phase::Healthy => Uptake::Healthy,
         rollout_info::Phase::Waiting if report.is_progressing() && is_updating => Uptake::Updating,
         rollout_info::Phase::Waiting if report.is_progressing() => Uptake::Monitored,
@@ -235,10 +237,7 @@ fn info(scoped: ScopedState<'_>, observed: &ObservedRollout) -> Option<v1::Rollo
     });
     Some(v1::RolloutInfo {
         service: service.name.to_string(),
-        summary: match (report.summary(), report.next_attempt()) {
-            (Some(summary), Some(attempt)) => Some(format!("{summary}; {attempt}")),
-            (summary, _) => summary,
-        },
+        summary: report.summary(),
         advice: report.advice(),
         notes: report.notes(),
         remarks: report.remarks(),
@@ -296,12 +295,13 @@ fn replica_state_out(state: ReplicaState) -> replica_info::State {
     }
 }
 
-/// The lines for `keyhole status`. Beyond the most recent rollouts, they come from the leader's record.
-pub(super) async fn problems(
+/// Adds the lines for `keyhole status`. Beyond the most recent rollouts, they come from the leader's record.
+pub(super) async fn add_problems(
     manager: &Manager,
     by: &AuthorizedCaller,
     scope: &Scope,
-) -> Vec<Problem> {
+    facts: &mut ProblemFacts,
+) {
     let (recent, mut observed) = manager.view(by, |state| {
         let scoped = state.scoped_to(scope);
         let mut visible: Vec<_> = state
@@ -323,13 +323,11 @@ pub(super) async fn problems(
     observed.extend(observe(manager, by, &recent, Purpose::Show).await);
     manager.view(by, |state| {
         let viewer = state.scoped_to(scope);
-        let lines =
-            observed.iter().filter_map(|ObservedRollout { rollout, observation, .. }| {
-                Some(
-                    Report::new(viewer, viewer.service(rollout.service)?, rollout, observation)
-                        .problems(),
-                )
-            });
-        lines.flatten().collect()
-    })
+        for ObservedRollout { rollout, observation, .. } in &observed {
+            let Some(service) = viewer.service(rollout.service) else { continue };
+            let report = Report::new(viewer, service, rollout, observation);
+            facts.rollouts.extend(report.problems());
+            facts.fallbacks.insert(service.id, report.fallback_outlook());
+        }
+    });
 }

@@ -8,7 +8,7 @@ use keyhole_domain::{
     Version,
 };
 
-use super::Problem;
+use super::{FallbackOutlook, Problem};
 
 /// Everything gathered for one problem list.
 #[derive(Debug, Clone, Default)]
@@ -26,6 +26,8 @@ pub struct ProblemFacts {
     pub without_files: Vec<TaskWithoutFiles>,
     /// The rollout problems of visible services.
     pub rollouts: Vec<Problem>,
+    /// How the services that have fallen back fare, where their nodes were polled.
+    pub fallbacks: BTreeMap<ServiceId, FallbackOutlook>,
     /// The recent starts whose services did not exist.
     pub unknown_services: Vec<RefusedStart>,
     pub late_opens: Vec<LateOpens>,

@@ -2,13 +2,21 @@
 
 use std::collections::BTreeMap;
 
-use keyhole_domain::{SecretName, Version, rollback_command};
+use keyhole_domain::{Timestamp, ValueKey, rollback_command};
 
 use super::{Collector, Problem, ProblemKind, Symptom};
 use crate::{Fallback, Finding, FindingKind, ScopedState, Secret, State, changed_values};
 
 /// A line lists this many secrets, and counts the others.
 const MAX_LISTED: usize = 5;
+
+/// What the health of its replicas says about a fallback.
+#[derive(Debug, Clone, Default)]
+pub struct FallbackOutlook {
+    /// When the current versions are tried again, for people. `None` until the service has recovered.
+    pub next_attempt: Option<String>,
+    pub are_older_versions_failing: bool,
+}
 
 impl State {
     /// Says how a replica has failed, for a reader who comes later.
@@ -48,39 +56,67 @@ impl ScopedState<'_> {
         format!("fell back {}, because {cause}", listed.join(" and "))
     }
 
-    /// The ways to end a fallback. Each has a purpose and a command.
-    pub fn fallback_remedies(&self, fallback: &Fallback) -> Vec<(&'static str, String)> {
-        let mut remedies = Vec::new();
-        let mut targets: Vec<(&SecretName, Version)> = Vec::new();
-        let mut purpose = "rotate to a correct value, or roll back";
+    /// The ways to end a fallback, the most promising one first. Each has a purpose and a command.
+    pub fn fallback_remedies(
+        &self,
+        fallback: &Fallback,
+        outlook: &FallbackOutlook,
+        now: Timestamp,
+    ) -> Vec<(&'static str, String)> {
+        let mut corrections = Vec::new();
         let mut retries = BTreeMap::new();
+        let mut values = Vec::new();
         for old in changed_values(&fallback.versions) {
-            let Some(Secret { id, name, .. }) = self.secret(old.secret) else { continue };
-            if self.state.template(*id).is_some() {
-                let command = format!("keyhole secret apply --template {name} FILE");
-                remedies.push(("to correct the template", command));
+            let Some(secret) = self.secret(old.secret) else { continue };
+            let mut retried = Some(secret);
+            if self.state.template(secret.id).is_some() {
+                let command = format!("keyhole secret apply --template {} FILE", secret.name);
+                corrections.push(("to correct the template", command));
                 // A retry of any input is also one of its results.
-                let mut inputs = self.state.secret_and_inputs(*id).skip(1);
-                if let Some(input) = inputs.find_map(|input| self.secret(input.id)) {
-                    let command = format!("keyhole secret retry {}", input.name);
-                    remedies.push(("if the template is correct", command));
+                let mut inputs = self.state.secret_and_inputs(secret.id).skip(1);
+                retried = inputs.find_map(|input| self.secret(input.id));
+            } else {
+                values.push((secret, old));
+            }
+            if let Some(retried) = retried {
+                retries.entry(fallback.versions[&secret.id].change).or_insert(&retried.name);
+            }
+        }
+        let retries = retries.values().rev().take(MAX_LISTED).map(|name| {
+            ("if the current version is correct", format!("keyhole secret retry {name}"))
+        });
+        if outlook.are_older_versions_failing {
+            return retries.chain(corrections).collect();
+        }
+        self.replacement(&values, now).into_iter().chain(corrections).chain(retries).collect()
+    }
+
+    /// How to get rid of failed values: by a rollback to these older ones, unless one has expired.
+    fn replacement(
+        &self,
+        older: &[(&Secret, ValueKey)],
+        now: Timestamp,
+    ) -> Option<(&'static str, String)> {
+        let state = self.state;
+        let (first, _) = older.first()?;
+        let has_rotator = older.iter().any(|(secret, _)| state.rotations.contains_key(&secret.id));
+        if older.iter().any(|(_, old)| state.has_expired(*old, now)) {
+            let arguments = match older {
+                _ if has_rotator => first.name.to_string(),
+                [_] => format!("{} FILE", first.name),
+                _ => {
+                    Vec::from_iter(older.iter().map(|(secret, _)| format!("{}=FILE", secret.name)))
+                        .join(" ")
                 }
-                continue;
-            }
-            // A rotator may have no third credential.
-            if self.state.rotations.contains_key(id) {
-                purpose = "to roll back";
-            }
-            targets.push((name, old.version));
-            retries.entry(fallback.versions[id].change).or_insert(name);
+            };
+            let purpose = "the older version has expired, so rotate to a correct value";
+            return Some((purpose, format!("keyhole secret rotate {arguments}")));
         }
-        if !targets.is_empty() {
-            remedies.push((purpose, rollback_command(&targets)));
-        }
-        for name in retries.values().rev().take(MAX_LISTED) {
-            remedies.push(("if the value is correct", format!("keyhole secret retry {name}")));
-        }
-        remedies
+        // A rotator may have no third credential.
+        let purpose =
+            if has_rotator { "to roll back" } else { "rotate to a correct value, or roll back" };
+        let targets = Vec::from_iter(older.iter().map(|(secret, old)| (&secret.name, old.version)));
+        Some((purpose, rollback_command(&targets)))
     }
 }
 
@@ -92,25 +128,27 @@ impl Collector<'_> {
                 continue;
             }
             let name = service.name.as_str();
-            let mut remedies = visible.fallback_remedies(fallback).into_iter();
+            let outlook = self.facts.fallbacks.get(&service.id).cloned().unwrap_or_default();
+            let remedies = visible.fallback_remedies(fallback, &outlook, self.facts.now);
             let (purpose, command) = remedies
+                .into_iter()
                 .next()
                 .unwrap_or(("to list the tasks", format!("keyhole service ps {name}")));
-            let others: String = remedies
-                .map(|(purpose, command)| format!("{purpose}, run '{command}'; or else "))
-                .collect();
-            let purpose = &format!("{others}{purpose}");
             let secrets =
                 changed_values(&fallback.versions).filter_map(|old| visible.secret(old.secret));
-            let symptoms = fallback
-                .versions
-                .keys()
-                .flat_map(|id| [Symptom::Outdated(service.id, *id), Symptom::Unrevoked(*id)]);
-            let effect = visible.describe_fallback(fallback);
+            let mut explains =
+                vec![Symptom::Unsettled(service.id), Symptom::FailedValue(service.id)];
+            for id in fallback.versions.keys() {
+                explains.extend([Symptom::Outdated(service.id, *id), Symptom::Unrevoked(*id)]);
+            }
+            let mut effect = visible.describe_fallback(fallback);
+            if let Some(attempt) = outlook.next_attempt {
+                effect = format!("{effect}; {attempt}");
+            }
             self.add(Problem {
                 at: fallback.at,
                 names: secrets.map(|secret| secret.name.to_string()).collect(),
-                explains: symptoms.chain([Symptom::Unsettled(service.id)]).collect(),
+                explains,
                 ..Problem::with_purpose(ProblemKind::Fallback, name, &effect, purpose, command)
             });
         }

@@ -166,6 +166,8 @@ pub enum Symptom {
     Outdated(ServiceId, SecretId),
     /// The service's latest change has not proven itself yet.
     Unsettled(ServiceId),
+    /// The service's replicas fail, or its rollout has stalled, because of a value that has fallen back.
+    FailedValue(ServiceId),
     /// An old credential of the secret stays valid.
     Unrevoked(SecretId),
     Degraded,

@@ -1,0 +1,78 @@
+//! One failure has one entry in `keyhole status`, with one command that helps.
+
+use keyhole_domain::Version;
+use keyhole_state::problems::{Problem, ProblemKind};
+use keyhole_state::{Command, Platform};
+
+use crate::world::{Value, World, secret};
+
+const BAD: Value = Value::ExitsAfter(1);
+
+fn falling_back() -> World {
+    let mut world = World::new(Platform::Unit, "restart");
+    world.has_checks = true;
+    world.update(|spec| spec.update.failure_action = None);
+    world.rotate(BAD);
+    while world.state.fallbacks().next().is_none() {
+        world.wait(1);
+    }
+    world
+}
+
+fn only_entry(world: &World) -> Problem {
+    let mut entries = world.status();
+    entries.retain(|problem| problem.cause.is_none());
+    assert!(entries.len() == 1 && !entries[0].text.contains("keyhole"), "{entries:#?}");
+    entries.remove(0)
+}
+
+fn expire_first_version(world: &mut World) {
+    let expiry = Command::SetExpiry { id: secret(), version: Version::FIRST, at: world.now };
+    world.try_run(expiry).unwrap();
+}
+
+#[test]
+fn a_bad_value_has_one_entry_through_its_fallback_and_its_attempts() {
+    let mut world = falling_back();
+    assert!(world.status().iter().any(|problem| problem.kind == ProblemKind::TasksFailing));
+    for _ in 0..200 {
+        let entry = only_entry(&world);
+        assert_eq!(entry.kind, ProblemKind::Fallback);
+        assert_eq!(entry.command, "keyhole secret rollback --to 1 pw");
+        world.wait(1);
+    }
+}
+
+#[test]
+fn a_fallback_advises_no_rollback_to_a_version_that_fails_too() {
+    let mut world = falling_back();
+    world.set_value(Version::FIRST, BAD);
+    world.wait(5);
+    for _ in 0..200 {
+        assert_eq!(only_entry(&world).command, "keyhole secret retry pw");
+        world.wait(1);
+    }
+}
+
+#[test]
+fn a_fallback_advises_no_rollback_to_an_expired_version() {
+    let mut world = falling_back();
+    expire_first_version(&mut world);
+    assert_eq!(only_entry(&world).command, "keyhole secret rotate pw FILE");
+}
+
+#[test]
+fn a_pause_advises_no_rollback_to_a_version_that_has_expired_or_fails() {
+    let break_first_version = |world: &mut World| {
+        world.set_value(Version::FIRST, Value::NeverHealthy);
+        world.wait(1);
+    };
+    for spoil in [expire_first_version, break_first_version] {
+        let mut world = World::new(Platform::Container, "restart");
+        world.rotate(BAD);
+        world.wait(10);
+        assert!(only_entry(&world).command.contains("rollback"));
+        spoil(&mut world);
+        assert_eq!(only_entry(&world).command, "keyhole service ps web");
+    }
+}
