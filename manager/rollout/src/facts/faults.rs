@@ -5,7 +5,10 @@ use std::time::Duration;
 use keyhole_domain::{OnRotate, Timestamp, min_level};
 use keyhole_state::{Finding, FindingKind, Platform, ReplicaRef, RolloutChange};
 
-use super::blame::{REPEATED_EXITS, WATCH_PERIOD, is_crash, is_watched, received_changes, suspect};
+use super::blame::{
+    CRASH_LOOP_PERIOD, REPEATED_EXITS, WATCH_PERIOD, is_crash, is_watched, received_changes,
+    suspect,
+};
 use super::poll::Poll;
 use super::replica::{ReplicaFacts, Replicas};
 use super::workers;
@@ -32,7 +35,9 @@ pub(crate) struct Fault {
 
 /// The faults that are neither resolved nor dismissed, oldest first.
 pub(super) fn find(poll: Poll<'_>, replicas: &Replicas) -> Vec<Fault> {
-    let exits = poll.observed.exits.iter().filter_map(|exit| exit_fault(poll, exit));
+    let exits = poll.observed.exits.iter().filter_map(|exit| {
+        exit_fault(poll, exit).filter(|fault| !is_rough_start(poll, replicas, exit, &fault.change))
+    });
     let checks = replicas.servers().filter_map(|replica| health_fault(poll, replica));
     let mut faults = Vec::from_iter(exits.chain(checks));
     faults.retain(|fault| fault.at > poll.rollout.progress.judged_until);
@@ -71,6 +76,34 @@ pub(super) fn exit_fault(poll: Poll<'_>, exit: &Exit) -> Option<Fault> {
     let is_in_place = receipt.began_before(change);
     let change = change.clone();
     Some(Fault { finding, is_in_place, change, has_exited: true, started_at, receipt, at })
+}
+
+/// Whether a replica that has worked with a change needs a few starts after a stop. That is routine after
+/// a reboot, when a program starts before its database.
+fn is_rough_start(
+    Poll { rollout, observed, .. }: Poll<'_>,
+    replicas: &Replicas,
+    exit: &Exit,
+    change: &RolloutChange,
+) -> bool {
+    let in_slot = observed.exits.iter().filter(|other| other.id.is_same_slot(&exit.id));
+    let (stops, crashes): (Vec<&Exit>, Vec<&Exit>) =
+        in_slot.partition(|other| other.status == ExitStatus::Stopped);
+    let has_worked = |stop: &&Exit| {
+        // A server may have rejected the files that came while it was running.
+        let has_used = rollout.progress.has_succeeded || !stop.receipt.began_before(change);
+        stop.receipt.includes(change) && has_used && stop.time_with_receipt() >= replicas.monitor
+    };
+    let stopped_at = stops.into_iter().filter(has_worked).map(|stop| stop.at);
+    let Some(stopped_at) = stopped_at.filter(|at| *at <= exit.started_at).max() else {
+        return false;
+    };
+    let rounds = crashes.iter().filter(|crash| crash.started_at >= stopped_at);
+    let first_start = rounds.clone().map(|crash| crash.started_at).min();
+    let down_until =
+        rounds.map(|crash| if crash.can_start { observed.now } else { crash.at }).max();
+    exit.is_restarted
+        && first_start.zip(down_until).is_some_and(|(from, to)| to.since(from) < CRASH_LOOP_PERIOD)
 }
 
 /// The kind of fault that an exit is. `None` if it is harmless, or no evidence against the change.

@@ -1,6 +1,7 @@
 //! One failure has one entry in `keyhole status`, with one command that helps.
 
 use keyhole_domain::Version;
+use keyhole_rollout::ExitStatus;
 use keyhole_state::problems::{Problem, ProblemKind};
 use keyhole_state::{Command, Platform};
 
@@ -74,5 +75,30 @@ fn a_pause_advises_no_rollback_to_a_version_that_has_expired_or_fails() {
         assert!(only_entry(&world).command.contains("rollback"));
         spoil(&mut world);
         assert_eq!(only_entry(&world).command, "keyhole service ps web");
+    }
+}
+
+#[test]
+fn a_replica_that_needs_a_few_starts_after_a_reboot_raises_no_alarm_for_a_minute() {
+    for on_rotate in ["restart", "reload"] {
+        let mut world = World::new(Platform::Unit, on_rotate);
+        world.has_restart_policy = true;
+        world.rotate(Value::Good);
+        world.wait(60);
+        let fail_for = |world: &mut World, rounds: u64| {
+            world.restart(0);
+            for _ in 0..rounds {
+                world.wait(8);
+                world.stop(0, ExitStatus::Code(1));
+            }
+            world.wait(1);
+        };
+        fail_for(&mut world, 4);
+        for _ in 0..100 {
+            assert_eq!(world.status(), []);
+            world.wait(1);
+        }
+        fail_for(&mut world, 9);
+        assert_eq!(only_entry(&world).kind, ProblemKind::TasksFailing);
     }
 }
