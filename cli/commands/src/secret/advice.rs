@@ -1,7 +1,8 @@
 //! What to do about a task that still has an old version.
 //!
 //! Invariant: every suggested command is safe to copy blindly. `reads=each-use` would hide a
-//! program that reads only at startup, and a signal kills a program that does not expect it.
+//! program that reads only at startup. A signal kills a program that does not expect it, and so may a
+//! unit's own reload, which is therefore only mentioned.
 
 use keyhole_domain::{HoldKind, OnRotate, ReadPattern, SecretName, rollback_command, shell_quote};
 use keyhole_proto::v1;
@@ -122,8 +123,8 @@ pub(super) fn lines(secret: &v1::SecretDelivery, rollouts: &[v1::RolloutInfo]) -
                 .to_owned(),
         );
     } else if may_add_reload {
-        lines.push(format!("  always:  keyhole service update --on-rotate reload {service}"));
-        lines.push("If the unit has no ExecReload=, use --on-rotate restart instead.".to_owned());
+        lines.push(format!("  always:  keyhole service update --on-rotate restart {service}"));
+        lines.push("If 'systemctl reload' makes the program reread the file, use reload instead of restart.".to_owned());
     }
     if is_only_in_children {
         lines.push(
@@ -164,8 +165,10 @@ fn immediate_action(
         }
         ("", "") => "reload the program, or replace the pod".to_owned(),
         ("", container) => format!("{action} the container {container}"),
-        (unit, _) if needs_restart => format!("systemctl restart {}", shell_quote(unit)),
-        (unit, _) => format!("systemctl reload-or-restart {}", shell_quote(unit)),
+        (unit, _) if task.on_rotate == "reload" && !needs_restart => {
+            format!("systemctl reload {}", shell_quote(unit))
+        }
+        (unit, _) => format!("systemctl restart {}", shell_quote(unit)),
     }
 }
 
@@ -250,12 +253,12 @@ mod tests {
     }
 
     #[test]
-    fn a_reload_comes_first_and_each_use_needs_evidence() {
+    fn a_restart_comes_first_and_each_use_needs_evidence() {
         let unit = v1::SecretReads { unit: r"a\x2db.service".into(), ..Default::default() };
         let expected = r"To update web on box (a\x2db.service):
-  now:     systemctl reload-or-restart 'a\x2db.service'
-  always:  keyhole service update --on-rotate reload web
-If the unit has no ExecReload=, use --on-rotate restart instead.";
+  now:     systemctl restart 'a\x2db.service'
+  always:  keyhole service update --on-rotate restart web
+If 'systemctl reload' makes the program reread the file, use reload instead of restart.";
         assert_eq!(advice(unit.clone()), expected);
         let repeated = advice(v1::SecretReads { opens_repeatedly: true, ..unit });
         assert!(repeated.starts_with(expected), "{repeated}");
