@@ -22,6 +22,7 @@ use crate::compose::args::ComposeArgs;
 use crate::compose::extension;
 use crate::compose::project::{self, ComposeProject};
 use crate::compose::resolver::ComposeResolver;
+use crate::compose::rollouts;
 use crate::dry_run::DryRun;
 use crate::engine::DockerEngine;
 use crate::foreground::{ForegroundRecords, is_unit_command};
@@ -193,6 +194,9 @@ async fn run_compose(args: DockerArgs, global: &GlobalOptions) -> Result<(), Fai
         run_compose_proxied(&proxy, &args, |command| project.add_arguments(command)).await;
     proxy.session.warn_if_failed(project.restore_all(&proxy.session).await);
     outcome?;
+    if project.resolver.command_line.waits() {
+        proxy.session.warn_if_failed(rollouts::warn_of_failures(&proxy.session, &project).await);
+    }
     project.check_kept_containers().await
 }
 

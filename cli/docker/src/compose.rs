@@ -19,6 +19,7 @@ mod old_data;
 mod operator_grants;
 pub(crate) mod project;
 pub(crate) mod resolver;
+pub(crate) mod rollouts;
 mod source;
 mod url_query;
 mod values;

@@ -15,8 +15,8 @@ use tokio::net::UnixListener;
 use tokio::task::JoinHandle;
 use tonic::Code;
 
-use crate::compose::containers;
 use crate::compose::project::ComposeProject;
+use crate::compose::{containers, rollouts};
 use crate::foreground::ForegroundRecords;
 use crate::http::{json_response, segments};
 use crate::run::RunSecrets;
@@ -81,6 +81,11 @@ impl Proxy {
                 Some(secrets) => secrets.create(session, request).await,
                 None => containers::create(session, project.as_deref(), request).await,
             },
+            (&Method::GET, ["containers", id, "json"], Some(project))
+                if project.resolver.command_line.waits() =>
+            {
+                rollouts::inspect(session, project, id, request).await
+            }
             (&Method::DELETE, ["containers", _], Some(project)) => {
                 containers::remove(session, project, request).await
             }

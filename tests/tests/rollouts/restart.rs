@@ -441,3 +441,37 @@ fn a_rollback_also_starts_the_socket_that_a_crash_loop_has_failed() {
     systemd.wait_until("the start limit", "systemctl is-failed a.socket");
     systemd.ok(&format!("keyhole secret rollback {wait} pw && systemctl is-active a.socket"));
 }
+
+/// Starts a project with these settings for its secret `pw`.
+fn boot_project(test_env: &TestEnv, units: &[(&str, &str)], secret: &str) -> Systemd {
+    let systemd = boot(test_env, units);
+    let project = format!(
+        "{{name: shop, secrets: {{pw: {secret}}}, services: {{web: {{image: bb, network_mode: none, \
+         command: sh /t/app /t/log, volumes: ['.:/t'], secrets: [pw], x-keyhole: {{on-rotate: restart}}, \
+         deploy: {{update_config: {{failure_action: rollback, monitor: 2s}}}}}}}}}}"
+    );
+    std::fs::write(systemd.dir().join("compose.yaml"), project).unwrap();
+    systemd.start_docker();
+    systemd
+}
+
+#[test]
+#[ignore = "needs root"]
+fn up_with_wait_outlasts_the_restart_and_warns_of_a_fallback() {
+    let test_env = TestEnv::new();
+    let systemd = boot_project(&test_env, &[], "{file: pw.txt}");
+    let up = |value: &str| {
+        systemd.ok(&format!(
+            "cd /tmp/test && echo {value} >pw.txt && keyhole docker compose up -d --wait 2>&1"
+        ))
+    };
+    up("one");
+    wait_for_log(&systemd, "log", "one");
+    let said = up("two");
+    assert!(!said.contains("keyhole status"), "{said}");
+    assert_eq!(systemd.ok("tail -n 1 /tmp/test/log"), "two\n");
+    for _ in 0..2 {
+        let said = up("fatal");
+        assert!(said.contains("shop_web: fell back from version 3 to version 2"), "{said}");
+    }
+}

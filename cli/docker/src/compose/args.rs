@@ -117,6 +117,11 @@ impl ComposeArgs {
         self.verb == "up" && self.has_flag(&["-d", "--detach", "--wait", "--no-start"])
     }
 
+    /// Whether this is an `up` that waits for its containers to be running or healthy.
+    pub(crate) fn waits(&self) -> bool {
+        self.verb == "up" && self.has_flag(&["--wait"]) && !self.has_flag(&["--dry-run"])
+    }
+
     pub(crate) fn creates_containers(&self) -> bool {
         ["up", "create", "run", "scale", "watch"].contains(&self.verb.as_str())
     }
