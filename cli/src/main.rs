@@ -10,7 +10,7 @@ use std::process::ExitCode;
 
 use clap::{CommandFactory, FromArgMatches, ValueEnum};
 use keyhole_client::options::global;
-use keyhole_commands::{OperatorRequest, block_on};
+use keyhole_commands::{OperatorRequest, SecretCommand, block_on};
 use keyhole_secmem::ZeroingAllocator;
 use keyhole_terminal::console::{Console, OutputFormat};
 use keyhole_terminal::failure::Failure;
@@ -222,7 +222,13 @@ fn dispatch(cli: Cli, console: &mut Console) -> Result<(), Failure> {
     match cli.command {
         Command::Status(status) => OperatorRequest::Status(status).run(global, console),
         Command::Ui(ui) => OperatorRequest::Ui(ui).run(global, console),
-        Command::Secret(secret) => OperatorRequest::Secret(secret).run(global, console),
+        Command::Secret(mut secret) => {
+            if let SecretCommand::Rm(rm) = &mut secret {
+                rm.release =
+                    Some(|global, name| Box::pin(keyhole_docker::release_secret(global, name)));
+            }
+            OperatorRequest::Secret(secret).run(global, console)
+        }
         Command::Service(service) => OperatorRequest::Service(service).run(global, console),
         Command::Node(node) => node.run(global, console),
         Command::Cluster(cluster) => cluster.run(global, console, Cli::command),

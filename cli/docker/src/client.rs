@@ -29,6 +29,7 @@ use crate::foreground::{ForegroundRecords, is_unit_command};
 use crate::program::{self, exec_docker, run_to_completion};
 use crate::proxy::Proxy;
 use crate::replay::ReplayedFiles;
+use crate::retire;
 use crate::run::{self, RunSecrets};
 use crate::session::DockerSession;
 
@@ -67,6 +68,12 @@ pub async fn serve(socket: &Path, global: &GlobalOptions) -> Result<(), Failure>
     removed.map_err(|error| {
         Failure::new(format!("cannot remove the socket {}: {error}", socket.display()))
     })
+}
+
+/// For `keyhole secret rm`: takes a secret from this machine's projects that have no container any more.
+pub async fn release_secret(global: &GlobalOptions, secret: &str) -> Result<(), Failure> {
+    let engine = DockerEngine::find(&DockerArgs::default()).await?;
+    retire::release_secret(&DockerSession::new(engine, global), secret).await
 }
 
 async fn run_docker(mut args: DockerArgs, global: &GlobalOptions) -> Result<(), Failure> {

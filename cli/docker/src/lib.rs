@@ -46,7 +46,7 @@ mod spec;
 mod stack_templates;
 mod templates;
 
-pub use client::{run, serve};
+pub use client::{release_secret, run, serve};
 
 /// The launcher, as `build.rs` has linked it.
 pub static LAUNCHER_EXECUTABLE: &[u8] = include_bytes!(concat!(env!("OUT_DIR"), "/keyhole-launch"));

@@ -16,7 +16,7 @@ mod tests;
 mod types;
 
 pub(crate) use secrets::{ADOPTED_LABEL, candidates, owns_secret};
-pub(crate) use services::{release_secret, restore, with_planned_windows};
+pub(crate) use services::{release_from_kept, release_secret, restore, with_planned_windows};
 pub(crate) use types::*;
 
 /// Computes the steps that bring Keyhole to the state that Docker wants, in order.

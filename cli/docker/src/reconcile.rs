@@ -213,6 +213,17 @@ impl<'a> Reconciler<'a> {
         Ok(())
     }
 
+    /// Revokes a secret from a project's service that has no container. `up` grants it again.
+    pub(crate) async fn release_from_kept(
+        &mut self,
+        name: &str,
+        secret: &str,
+    ) -> Result<(), Failure> {
+        let service = self.wait_for(name, |service| service.running == 0).await?;
+        let steps = service.and_then(|kept| plan::release_from_kept(&kept, secret, &self.facts));
+        self.execute_all(None, steps.unwrap_or_default(), &SecretValues::new()).await
+    }
+
     /// The service with exactly this name. The manager would also match an id prefix.
     pub(crate) async fn service(&mut self, name: &str) -> Result<Option<v1::ServiceInfo>, Failure> {
         let found = if_found(self.manager.api.inspect_service(object_request(name)).await);

@@ -35,6 +35,22 @@ pub(crate) async fn retire_unused(
     .await
 }
 
+/// Takes a secret from the services that `down` has kept, so that it can be removed.
+pub(crate) async fn release_secret(session: &DockerSession, secret: &str) -> Result<(), Failure> {
+    let mut reconciler = Reconciler::for_project(session).await?;
+    let Some(secret) = reconciler.secret(secret).await? else { return Ok(()) };
+    let containers =
+        session.engine.list("/containers/json", &json!({"label": [PROJECT_LABEL]})).await?;
+    let mounts = items(&containers).iter().flat_map(|container| items(&container["Mounts"]));
+    let used = Vec::from_iter(mounts.map(|mount| text(&mount["Name"])));
+    if !secret.services.iter().any(|name| used.iter().any(|volume| is_volume_of(volume, name))) {
+        for name in &secret.services {
+            reconciler.release_from_kept(name, &secret.name).await?;
+        }
+    }
+    Ok(())
+}
+
 /// The volumes that Keyhole has added to a project.
 pub(crate) async fn volumes(
     session: &DockerSession,

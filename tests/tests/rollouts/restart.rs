@@ -475,3 +475,19 @@ fn up_with_wait_outlasts_the_restart_and_warns_of_a_fallback() {
         assert!(said.contains("shop_web: fell back from version 3 to version 2"), "{said}");
     }
 }
+
+#[test]
+#[ignore = "needs root"]
+fn a_stop_script_can_remove_the_secret_of_the_service_that_down_has_kept() {
+    let test_env = TestEnv::new();
+    let unit = "[Service]\nType=oneshot\nRemainAfterExit=yes\nWorkingDirectory=/tmp/test\n\
+        ExecStart=sh -ec 'echo one | keyhole secret create session -; keyhole docker compose up -d'\n\
+        ExecStop=sh -ec 'keyhole docker compose down; keyhole secret rm session'\n";
+    let systemd =
+        boot_project(&test_env, &[("shop.service", unit)], "{external: true, name: session}");
+    systemd.ok("systemctl start shop && systemctl restart shop");
+    systemd.ok("docker exec shop-web-1 sh -c 'test -s /run/secrets/pw'");
+
+    let refused = systemd.run("docker stop shop-web-1 && keyhole secret rm session");
+    assert!(refused.code == 1 && refused.stderr.contains("in use"), "{refused:?}");
+}

@@ -1,9 +1,12 @@
 //! `keyhole secret rm`: removes secrets that no service uses any more.
 
+use std::pin::Pin;
+
 use clap::Args;
 use keyhole_client::manager::{ManagerClient, object_request};
 use keyhole_client::options::global::GlobalOptions;
 use keyhole_client::secrets::{lost_rollback_warning, remove};
+use keyhole_domain::PROJECT_LABEL;
 use keyhole_proto::v1;
 use keyhole_terminal::console::{Console, for_each};
 use keyhole_terminal::failure::Failure;
@@ -20,7 +23,16 @@ pub struct SecretRmArgs {
     /// Names or ids; the first 12 characters of an id are enough
     #[arg(required = true, value_name = "SECRET")]
     secrets: Vec<String>,
+    /// Set by a program that can ask this machine's container engine.
+    #[arg(skip)]
+    pub release: Option<ReleaseSecret>,
 }
+
+/// Takes a secret from the Compose services that `down` has kept.
+type ReleaseSecret = for<'a> fn(
+    &'a GlobalOptions,
+    &'a str,
+) -> Pin<Box<dyn Future<Output = Result<(), Failure>> + 'a>>;
 
 impl SecretRmArgs {
     pub(super) async fn run(
@@ -30,7 +42,16 @@ impl SecretRmArgs {
     ) -> Result<(), Failure> {
         let mut manager = ManagerClient::connect(global).await?;
         let remove = async |console: &mut Console, name: &str| {
-            let removed = match remove(&mut manager, name).await {
+            let mut outcome = remove(&mut manager, name).await;
+            if let (Err(failure), Some(release)) = (&outcome, self.release)
+                && failure.grpc_code() == Some(Code::FailedPrecondition)
+                && is_used_only_by_projects(&mut manager, name).await
+                // Without an engine, the first refusal says best what to do.
+                && release(global, name).await.is_ok()
+            {
+                outcome = remove(&mut manager, name).await;
+            }
+            let removed = match outcome {
                 Ok(removed) => removed,
                 Err(failure) => return Err(add_remedy(failure, &mut manager, name).await),
             };
@@ -43,6 +64,19 @@ impl SecretRmArgs {
         let (_, outcome) = for_each(console, &self.secrets, remove).await;
         outcome
     }
+}
+
+async fn is_used_only_by_projects(manager: &mut ManagerClient, secret: &str) -> bool {
+    let Ok(found) = manager.api.inspect_secret(object_request(secret)).await else { return false };
+    let v1::SecretInfo { services, .. } = found.into_inner();
+    for name in &services {
+        let service = manager.api.inspect_service(object_request(name)).await;
+        let spec = service.ok().and_then(|service| service.into_inner().spec);
+        if !spec.is_some_and(|spec| spec.labels.contains_key(PROJECT_LABEL)) {
+            return false;
+        }
+    }
+    !services.is_empty()
 }
 
 /// Adds the commands that revoke a secret that is still in use.

@@ -401,10 +401,26 @@ fn has_operator_settings(record: &ServiceRecord, spec: &v1::SpecInfo) -> bool {
 
 /// Revokes a secret from a retired service, so that the secret can be removed. Other services keep it.
 pub(crate) fn release_secret(service: &v1::ServiceInfo, secret: &str) -> Vec<PlanStep> {
-    let Some(mut record) = ServiceRecord::from_service(service).filter(|record| record.is_retired)
-    else {
-        return Vec::new();
-    };
+    match ServiceRecord::from_service(service) {
+        Some(record) if record.is_retired => revoke(service, record, secret),
+        _ => Vec::new(),
+    }
+}
+
+/// Like [`release_secret`], for a project's service that has no container on this machine. It may have
+/// some elsewhere, unless it is known to run only here.
+pub(crate) fn release_from_kept(
+    service: &v1::ServiceInfo,
+    secret: &str,
+    facts: &ClusterFacts,
+) -> Option<Vec<PlanStep>> {
+    let record = ServiceRecord::from_service(service)?;
+    let machines = MachineList::from_service(&record, service.spec.as_ref()?)?;
+    let is_only_here = facts.machine.node.is_some() && machines.without(&facts.machine).is_none();
+    (is_only_here && service.running == 0).then(|| revoke(service, record, secret))
+}
+
+fn revoke(service: &v1::ServiceInfo, mut record: ServiceRecord, secret: &str) -> Vec<PlanStep> {
     let mut spec = service.spec.clone().unwrap_or_default();
     let mut steps = Vec::new();
     for grant in spec
