@@ -26,7 +26,7 @@ pub(super) fn orders(poll: Poll<'_>) -> Vec<Step> {
 /// |---|---|
 /// | is a fault of the latest change | no: it would fail again |
 /// | is a fault of an earlier change | if the service has `--on-rotate`, or that change was a canary |
-/// | is no fault, but one of the two cases below | if the service has `--on-rotate` |
+/// | is no fault, but one of the three cases below | if the service has `--on-rotate` |
 /// | is anything else | no: Keyhole has not caused it |
 fn needs_revival(poll: Poll<'_>, exit: &Exit) -> bool {
     // Any update of the service dismisses the report, but only `--force` gives up the replica.
@@ -40,8 +40,32 @@ fn needs_revival(poll: Poll<'_>, exit: &Exit) -> bool {
         // The revival of its unit starts this container.
         Some(fault) if enclosing_unit(poll, &fault).is_some() => false,
         Some(fault) => has_on_rotate || fault.change.is_canary,
-        None => has_on_rotate && (is_from_fallback(poll, exit) || is_too_old_to_blame(poll, exit)),
+        None => {
+            has_on_rotate
+                && (is_from_fallback(poll, exit)
+                    || has_crashed_before_its_turn(poll, exit)
+                    || is_too_old_to_blame(poll, exit))
+        }
     }
+}
+
+/// Whether the replica has crashed with an old version after the change, as when its database got the
+/// new password at the same time.
+fn has_crashed_before_its_turn(poll: Poll<'_>, exit: &Exit) -> bool {
+    let change = &poll.rollout.change;
+    exit.needs_start()
+        && !change.is_canary
+        && !exit.receipt.includes(change)
+        && exit.at >= change.at
+        && has_old_version(poll, exit)
+}
+
+/// True if its node does not know what it has read.
+fn has_old_version(Poll { state, service, rollout, .. }: Poll<'_>, exit: &Exit) -> bool {
+    let is_old = |value: &ValueKey| {
+        rollout.secrets.contains(&value.secret) && !state.is_granted_version(service, *value)
+    };
+    exit.values.as_ref().is_none_or(|values| values.iter().any(is_old))
 }
 
 /// Whether the replica has failed in an earlier part of a fallback. For example, its probe fails in an
@@ -67,18 +91,13 @@ fn is_too_old_to_blame(poll: Poll<'_>, exit: &Exit) -> bool {
 /// The units that are still active with an old version, such as `wg-quick@`. Keyhole does not restart
 /// them, because they may be migrations.
 pub(super) fn outdated_one_shots(poll: Poll<'_>) -> Vec<&ReplicaRef> {
-    let Poll { state, service, rollout, observed } = poll;
+    let Poll { service, rollout, observed, .. } = poll;
     let is_dismissed = rollout.progress.judged_until >= rollout.change.at;
     if service.spec.on_rotate().is_none() || rollout.change.is_canary || is_dismissed {
         return Vec::new();
     }
-    let is_old = |value: &ValueKey| {
-        rollout.secrets.contains(&value.secret) && !state.is_granted_version(service, *value)
-    };
     let outdated = observed.exits.iter().filter(|exit| {
-        exit.is_active
-            && !exit.receipt.includes(&rollout.change)
-            && exit.values.as_ref().is_none_or(|values| values.iter().any(is_old))
+        exit.is_active && !exit.receipt.includes(&rollout.change) && has_old_version(poll, exit)
     });
     outdated.map(|exit| &exit.id).collect()
 }

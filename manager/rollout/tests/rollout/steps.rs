@@ -1,5 +1,6 @@
 //! The status of a step, and the difference between waiting and failing.
 
+use keyhole_domain::Version;
 use keyhole_rollout::{ExitStatus, Phase, ReplicaState};
 use keyhole_state::problems::{ProblemKind, Symptom};
 use keyhole_state::{Command, Finding, FindingKind, Platform, RolloutUpdate};
@@ -164,4 +165,13 @@ fn a_second_change_raises_no_alarm_about_the_first() {
     let progress = world.problem(ProblemKind::Rollout).unwrap();
     assert!(progress.is_progress);
     assert!(progress.explains.contains(&Symptom::Outdated(service(), secret())), "{progress:?}");
+}
+
+#[test]
+fn replicas_that_crash_with_the_old_version_before_their_turn_are_started() {
+    let mut world = World::new(Platform::Unit, "restart");
+    world.rotate(Value::Good);
+    world.set_value(Version::FIRST, Value::ExitsAfter(0));
+    world.wait(20);
+    assert_eq!(world.serving(), [world.current(); 3]);
 }
