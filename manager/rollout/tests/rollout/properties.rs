@@ -277,9 +277,14 @@ fn check_phase(world: &World) {
             let all_work = world.apps.iter().all(|app| {
                 // It may be starting for a reason of its own.
                 let is_untouched = app.is_running && !app.receipt.includes(&rollout.change);
-                (world.serves(app) || is_untouched)
-                    && world.effect(app.versions) == Value::Good
-                    && app.versions == world.files(app).0
+                // A limit of G38: a fallback does not await the successor of a Swarm task that it never knew.
+                let is_unknown_swarm_task = rollout.change.is_fallback
+                    && !(app.is_running || app.is_pod() || app.id.has_stable_name())
+                    && rollout.progress.awaited().all(|awaited| awaited.node != app.id.node);
+                is_unknown_swarm_task
+                    || ((world.serves(app) || is_untouched)
+                        && world.effect(app.versions) == Value::Good
+                        && app.versions == world.files(app).0)
             });
             assert!(all_work || !is_prompt || is_dismissed, "a false success");
         }
