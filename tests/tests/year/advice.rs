@@ -1,6 +1,8 @@
-//! Reads `keyhole status`, and types what it advises.
+//! Reads `keyhole status`, and types what it advises where Keyhole cannot help itself.
 
+use std::collections::BTreeSet;
 use std::fmt;
+use std::time::Duration;
 
 use keyhole_tests::wait;
 use regex::Regex;
@@ -9,6 +11,9 @@ use serde::Deserialize;
 use super::RECOVERY_TIMEOUT;
 use super::events::is_bad;
 use super::site::Site;
+
+/// The third delay of the schedule. The fourth is longer than a month of this test.
+const LONGEST_AWAITED_DELAY: Duration = Duration::from_mins(2);
 
 pub(super) struct Status {
     /// Whether `--check` has exited with 0.
@@ -73,29 +78,73 @@ pub(super) fn look_up_pw(site: &Site) {
     values.current.insert("pw", value);
 }
 
-/// Rolls a bad value back, and retries a good one. `advised` has the fallbacks that this has ended before.
-pub(super) fn end_fallback(site: &Site, status: &Status, service: &str, advised: &mut Vec<String>) {
-    let commands = Regex::new(r"keyhole secret (retry|rollback) [^';\n]+").unwrap();
-    if let Some(problem) = status.of_kind("fallback").find(|problem| problem.name == service) {
-        let advice = format!("{}: {}", problem.text, problem.command);
-        assert!(!advised.contains(&advice), "following this advice has not helped: {advice}");
-        let is_justified = problem.name == "web" && has_bad_value(site);
+/// What the operator has seen and done about fallbacks, since the last disturbance has ended.
+#[derive(Default)]
+pub(super) struct Operator {
+    /// The fallbacks for which a command was typed.
+    advised: Vec<String>,
+    /// The services that have announced an attempt, and must therefore heal without a command.
+    promised: BTreeSet<String>,
+}
+
+impl Operator {
+    /// Rolls a bad value back. Retries a good one only where the schedule has no attempt in the near future.
+    pub(super) fn end_fallback(&mut self, site: &Site, status: &Status, service: &str) {
+        let Some(problem) = status.of_kind("fallback").find(|problem| problem.name == service)
+        else {
+            return;
+        };
+        let text = &problem.text;
+        let is_justified = service == "web" && has_bad_value(site);
+        if is_justified {
+            // No rollback is advised while an outage makes the older version fail too.
+            if problem.command.contains("rollback") {
+                self.follow(site, text, &problem.command);
+            }
+            return;
+        }
         // An unproven change falls back together with a bad value, and outlasts its correction (G40).
         let is_companion = service == "web"
-            && !problem.text.contains(" of pw")
+            && !text.contains(" of pw")
             && site.values.lock().unwrap().has_had_bad_pw;
-        if !(is_justified || is_companion) && advised.is_empty() && !site.has_failed(service) {
-            site.fault(format!("{} has fallen back from a good value: {advice}", problem.name));
+        let is_new = self.advised.is_empty() && !self.promised.contains(service);
+        if is_new && !is_companion && !site.has_failed(service) {
+            site.fault(format!("{service} has fallen back from a good value: {text}"));
         }
-        let verb = if is_justified { "rollback" } else { "retry" };
-        let command = commands.captures_iter(&advice).find(|command| &command[1] == verb);
-        let command = command.unwrap_or_else(|| panic!("status offers no {verb}: {advice}"));
 
+        let announced = Regex::new(r"again in ([^;]+)").unwrap().captures(text);
+        match announced.map(|delay| humantime::parse_duration(&delay[1]).unwrap()) {
+            _ if self.promised.contains(service) => {}
+            Some(delay) if delay <= LONGEST_AWAITED_DELAY => {
+                self.promised.insert(service.to_owned());
+            }
+            Some(_) => self.retry(site, text),
+            None if text.contains("no attempt") => {
+                // Its replicas have a probe, so five attempts would have taken over an hour.
+                assert_ne!(service, "web", "{text}");
+                self.retry(site, text);
+            }
+            None => {}
+        }
+    }
+
+    fn retry(&mut self, site: &Site, fallback: &str) {
+        let secret = Regex::new(r"to version \d+ of ([\w.]+)").unwrap().captures(fallback).unwrap();
+        let remedies = site.laptop.until(&format!("keyhole secret status {} 2>&1", &secret[1]));
+        if let Some(command) = Regex::new(r"keyhole secret retry \S+").unwrap().find(&remedies) {
+            self.follow(site, fallback, command.as_str());
+        }
+    }
+
+    fn follow(&mut self, site: &Site, fallback: &str, command: &str) {
+        // The rest of the text changes with each second.
+        let advice = format!("{}: {command}", fallback.split(';').next().unwrap());
+        assert!(!self.advised.contains(&advice), "following this advice has not helped: {advice}");
         site.values.lock().unwrap().current.remove("pw");
-        let output = site.operate(&command[0], "");
+        let output = site.operate(command, "");
         assert_eq!(output.code, 0, "the advice fails: {}", output.stdout);
         look_up_pw(site);
-        advised.push(advice);
+        self.advised.push(advice);
     }
 }
 

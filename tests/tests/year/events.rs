@@ -6,7 +6,7 @@ use std::time::{Duration, SystemTime};
 use keyhole_tests::{CommandOutput, wait};
 use regex::Regex;
 
-use super::advice::Status;
+use super::advice::{Operator, Status};
 use super::clients::Cause;
 use super::guides::{self, COMPOSE, scope_of};
 use super::host::Host;
@@ -161,7 +161,7 @@ fn rotate_shop_password(site: &Site, _: &str, _: &mut Rng) {
     let restart = site.clients.disturb("shop/", Cause::Down);
     let login = Login::new(host, &url);
     let mut is_requested = false;
-    let mut advised = Vec::new();
+    let mut operator = Operator::default();
     wait::until_within(RECOVERY_TIMEOUT, "the revocation of the shop's password", || {
         if !is_requested {
             let said =
@@ -172,7 +172,7 @@ fn rotate_shop_password(site: &Site, _: &str, _: &mut Rng) {
             }
         }
         let status = Status::fetch(site);
-        advice::end_fallback(site, &status, "shop_web", &mut advised);
+        operator.end_fallback(site, &status, "shop_web");
         if login.is_revoked() { Ok(()) } else { Err(status.to_string()) }
     });
     site.clients.recover(restart);

@@ -6,7 +6,7 @@ use std::time::{Duration, SystemTime};
 
 use keyhole_tests::wait;
 
-use super::advice::{self, Status};
+use super::advice::{self, Operator, Status};
 use super::login::Login;
 use super::site::Site;
 use super::{RECOVERY_TIMEOUT, guides};
@@ -70,14 +70,14 @@ fn check_status(site: &Site) -> Status {
     status
 }
 
-/// Runs the nightly backup, and waits for a clear status. The only commands are those that a fallback needs.
+/// Runs the nightly backup, and waits for a clear status. A good value has to arrive by itself.
 pub(super) fn settle(site: &Site) {
     guides::back_up(site);
-    let mut advised = Vec::new();
+    let mut operator = Operator::default();
     wait::until_within(RECOVERY_TIMEOUT, "a clear status", || {
         let status = check_status(site);
         for service in ["web", "nginx", "shop_web"] {
-            advice::end_fallback(site, &status, service, &mut advised);
+            operator.end_fallback(site, &status, service);
         }
         if status.is_clear { Ok(()) } else { Err(status.to_string()) }
     });
