@@ -33,6 +33,12 @@ pub(super) const SECRET_EVENTS: &[EventKind] = &[
     EventKind { name: "renewal", variants: &["proxy"], run: renew },
     EventKind { name: "template", variants: &["web"], run: edit_template },
     EventKind { name: "password", variants: &["shop"], run: rotate_shop_password },
+    EventKind {
+        name: "database-afterwards",
+        variants: &["reports"],
+        run: change_database_afterwards,
+    },
+    EventKind { name: "shared-password", variants: &["cache"], run: rotate_shared_password },
 ];
 
 pub(super) const OTHER_EVENTS: &[EventKind] = &[
@@ -178,8 +184,47 @@ fn rotate_shop_password(site: &Site, _: &str, _: &mut Rng) {
     site.clients.recover(restart);
 }
 
+/// A script rotates first, and the database learns the password up to half a minute later.
+fn change_database_afterwards(site: &Site, _: &str, rng: &mut Rng) {
+    rotate_before_server(site, "reports_pw", |password| {
+        sleep(Duration::from_secs(rng.below(30) as u64));
+        let sql = format!("alter role reports password '{password}'");
+        wait::until_within(RECOVERY_TIMEOUT, "the new password", || {
+            let output = site.host("database").run_with(guides::PSQL, &sql);
+            if output.code == 0 { Ok(()) } else { Err(output.stdout) }
+        });
+    });
+}
+
+/// Redis and its clients restart for one secret, and Redis is slower.
+fn rotate_shared_password(site: &Site, _: &str, _: &mut Rng) {
+    rotate_before_server(site, "cache_pw", |password| {
+        let login = "REDISCLI_AUTH=$(cat) redis-cli ping 2>&1 | grep -x PONG";
+        wait::until_within(RECOVERY_TIMEOUT, "the new password", || {
+            let output = site.host("database").run_with(login, password);
+            if output.code == 0 { Ok(()) } else { Err(output.stdout) }
+        });
+    });
+}
+
+/// Gives `web` a password that its server accepts only after `change_server`. From then on the old one is
+/// refused, which no probe notices, and all replicas have to come back without a command.
+fn rotate_before_server(site: &Site, secret: &str, change_server: impl FnOnce(&str)) {
+    // An attempt has all current versions, so it would fail for the wrong reason.
+    if advice::has_bad_value(site) {
+        change_pw(site, "good", WAIT);
+    }
+    site.expect_failure("web");
+    let outage = site.clients.disturb("web/", Cause::Down);
+    let password = new_pw(site, "good");
+    store(site, secret, &format!("keyhole secret rotate {secret} -"), &password);
+    change_server(&password);
+    site.log(&format!("the server has the new {secret}"));
+    site.clients.recover(outage);
+}
+
 /// The replicas that cannot serve without this machine.
-fn dependants(host: &Host) -> String {
+pub(super) fn dependants(host: &Host) -> String {
     if host.role() == "database" { "web/".to_owned() } else { scope_of(host) }
 }
 

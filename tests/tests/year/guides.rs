@@ -15,6 +15,7 @@ use super::{RECOVERY_TIMEOUT, advice, events, judge};
 const WALKTHROUGH: &str = "docs/production/walkthrough.md";
 const GROUP_TOKEN: &str = "keyhole cluster join-token -q node --label role=web --remove-after 30s";
 const HAS_DB: &str = "keyhole secret ls --format '{{.Name}}' | grep -x db";
+pub(super) const PSQL: &str = "su -l postgres -c 'psql -q -v ON_ERROR_STOP=1'";
 pub(super) const COMPOSE: &str = "cd /srv/shop && keyhole docker compose";
 
 /// The block of a page that is saved under this name.
@@ -118,6 +119,10 @@ fn set_up_web(site: &Site) {
         database.address
     ));
     site.laptop.until(HAS_DB);
+    let password = events::new_pw(site, "good");
+    site.laptop.ok_with("keyhole secret create reports_pw -", &password);
+    database.ok_with(PSQL, &format!("create role reports login password '{password}'"));
+    set_up_cache(site, &database);
 
     let pw = events::new_pw(site, "good");
     site.laptop.ok_with("keyhole secret create pw -", &pw);
@@ -125,13 +130,28 @@ fn set_up_web(site: &Site) {
     advice::look_up_pw(site);
     site.laptop.ok_with(events::APPLY_TEMPLATE, &events::url_template("first"));
     site.laptop.ok("keyhole service create web --secret pw --secret db_url --on-rotate restart \
-        --constraint node.labels.role==web");
+        --secret reports_pw --secret cache_pw --constraint node.labels.role==web");
     for _ in 0..2 {
         let host = join_node(site, "web");
         install_web(&host);
         host.until("systemctl start web@8001");
         poll_web(site, &host, 8001);
     }
+}
+
+/// Debian's Redis has the same password as its clients. It serves on for a while when it is stopped.
+fn set_up_cache(site: &Site, host: &Host) {
+    site.laptop.ok_with("keyhole secret create cache_pw -", &events::new_pw(site, "good"));
+    let template = "requirepass {{ secret \"cache_pw\" }}\n";
+    site.laptop.ok_with("keyhole secret apply --template redis.conf -", template);
+    site.laptop.ok("keyhole service create cache --secret redis.conf --on-rotate restart \
+        --constraint node.labels.role==database");
+    host.write(
+        "/etc/systemd/system/redis-server.service.d/keyhole.conf",
+        "[Service]\nLoadCredential=cache:/run/keyhole/credentials.sock\nExecStop=+sleep 15\n",
+    );
+    host.ok("printf 'bind *\\ninclude /run/secrets/redis.conf\\n' >>/etc/redis/redis.conf");
+    host.ok("systemctl daemon-reload && start_server redis-server");
 }
 
 fn install_web(host: &Host) {
@@ -325,7 +345,7 @@ fn restart_unknown_tasks(site: &Site) {
             _ => return Err(task.to_owned()),
         };
         let host = site.all_hosts().into_iter().find(|host| host.name == node).unwrap();
-        let restart = site.clients.disturb(&scope_of(&host), Cause::Down);
+        let restart = site.clients.disturb(&events::dependants(&host), Cause::Down);
         site.log(&format!("{node}# {command}"));
         host.until(&command);
         site.clients.recover(restart);
