@@ -56,6 +56,10 @@ impl Platform {
         }
     }
 
+    fn has_checks(self) -> bool {
+        self.success().contains("healthy")
+    }
+
     fn success(self) -> &'static str {
         match self {
             Self::Systemd => "kept running for 3s",
@@ -335,9 +339,35 @@ impl Site {
         let recovery = began.elapsed().unwrap();
         println!("all replicas serve {recovery:.0?} after the fallback");
         assert!(had_fault || !is_soak() || recovery < Duration::from_secs(60));
-        self.machines[2]
-            .wait_until("no attempt", "keyhole secret status pw 2>&1 | grep 'has recovered'");
+        self.wait_for_recovery();
+        if is_soak() && self.platform.has_checks() {
+            self.await_attempt(working);
+        }
         true
+    }
+
+    fn wait_for_recovery(&self) {
+        let command = "keyhole secret status pw 2>&1";
+        // A hanging gunicorn takes 40 seconds to fail its probe and to stop.
+        wait::until_within(Duration::from_secs(120), "no attempt", || {
+            let output = self.machines[2].run(command);
+            if output.stdout.contains("no attempt") { Ok(()) } else { Err(output.stdout) }
+        });
+    }
+
+    /// Lets one replica try the bad value again, while the client watches the others.
+    fn await_attempt(&self, working: &str) {
+        let operator = &self.machines[2];
+        let count = "keyhole audit changes --service web | grep -c 'the next attempt is due'";
+        let before = operator.run(count).stdout;
+        self.set_failure_action("default");
+        wait::until_within(Duration::from_secs(200), "an attempt", || {
+            let now = operator.run(count).stdout;
+            if now == before { Err(now) } else { Ok(()) }
+        });
+        self.set_failure_action("pause");
+        self.wait_for_recovery();
+        wait::until_started("the recovery", || self.all_serve(working));
     }
 
     fn run_seed(&mut self, seed: u64) {
