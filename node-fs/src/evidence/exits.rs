@@ -161,7 +161,11 @@ impl ExitLog {
     }
 
     pub fn receipt(&self, task: TaskId) -> Option<Receipt> {
-        self.table.lock().receipts.get(&task).copied()
+        let mut table = self.table.lock();
+        let receipt = table.receipts.get_mut(&task)?;
+        // After the clock has stepped back, a monitor period would otherwise last until it has caught up.
+        receipt.at = receipt.at.min(now());
+        Some(*receipt)
     }
 
     /// Describes a process of a task. `container` is its cgroup, in case the process is gone

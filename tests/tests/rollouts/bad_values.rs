@@ -3,7 +3,9 @@
 
 use std::sync::Arc;
 
-use keyhole_tests::{Clock, Cluster, CommandOutput, Machine, TestEnv, keyhole_binary, wait};
+use keyhole_tests::{
+    Clock, Cluster, CommandOutput, Machine, NodeOptions, TestEnv, keyhole_binary, wait,
+};
 use rcgen::{CertificateParams, KeyPair};
 
 use crate::status::old_versions::job;
@@ -197,6 +199,31 @@ fn a_job_whose_first_run_fails_much_later_causes_a_warning() {
     assert!(!run_job());
     machine.wait_until("the warning", || machine.cluster.ok(["status"]).contains("JOB FAILED"));
     assert!(machine.cluster.ok(["status"]).contains("keyhole secret rollback --to 1 pw"));
+}
+
+#[test]
+#[ignore = "needs root"]
+fn a_rollout_goes_on_after_the_clock_has_stepped_back() {
+    let test_env = Arc::new(TestEnv::new());
+    let clock = Clock::new(test_env.dir().join("clock"));
+    let cluster = Cluster::start_with_vars(test_env, &[], clock.environment());
+    let node =
+        cluster.node_with(NodeOptions { env: clock.environment(), ..NodeOptions::default() });
+    let machine = Machine { node, cluster };
+    machine.secret("pw", "good\n");
+    machine.service("jobs", &["pw"]);
+    machine.update("jobs", &["--on-rotate", "signal:HUP", "--update-monitor", "3s"]);
+    let script = "trap 'read x <pw' HUP; read x <pw; echo ready; while :; do sleep 0.05; done";
+    let _tasks = [job(&machine, script), job(&machine, script)];
+
+    clock.set_seconds(7200);
+    machine.rotate("pw", "better\n");
+    machine.wait_until("the first read", || {
+        machine.cluster.ok(["secret", "status", "-f", "state=current", "-q", "pw"]).lines().count()
+            > 0
+    });
+    clock.set_seconds(0);
+    machine.cluster.ok(["secret", "status", "--wait=read", "--wait-timeout", "30s", "pw"]);
 }
 
 /// It exits if it is notified of a certificate and a key that do not match.

@@ -66,7 +66,8 @@ impl HealthHistory {
     fn since(&mut self, run: &Run, health: ReplicaHealth, started_at: Timestamp) -> Timestamp {
         let key = (run.task, run.process);
         let since = match self.0.get(&key) {
-            Some(observed) if observed.health == health => observed.since,
+            // The clock may have stepped back.
+            Some(observed) if observed.health == health => observed.since.min(now()),
             None if health != ReplicaHealth::Healthy || run.workload == Workload::Process => {
                 started_at
             }
