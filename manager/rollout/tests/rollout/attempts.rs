@@ -80,6 +80,27 @@ fn a_bad_value_gets_five_attempts_in_one_replica_and_pages_nobody() {
 }
 
 #[test]
+fn a_bad_value_harms_one_replica_at_a_time_in_five_attempts_on_each_platform() {
+    let platforms = PLATFORMS.into_iter().flat_map(|one| [(one, "restart"), (one, "reload")]);
+    for (platform, on_rotate) in platforms {
+        for (has_restart_policy, life) in [(false, 0), (false, 3), (true, 0), (true, 3)] {
+            let mut world = world(platform, on_rotate, true);
+            world.has_restart_policy |= has_restart_policy;
+            world.rotate(Value::ExitsAfter(life));
+            for _ in 0..5 {
+                recover(&mut world);
+                assert!(world.skip_to_next_attempt(), "{platform:?}, {on_rotate}");
+                wait_until(&mut world, is_attempting);
+                wait_until(&mut world, |world| !is_attempting(world));
+            }
+            recover(&mut world);
+            assert!(!world.skip_to_next_attempt(), "{platform:?}, {on_rotate}");
+            assert!(world.min_serving >= 2 && world.serving() == [OLD; 3]);
+        }
+    }
+}
+
+#[test]
 fn a_successful_attempt_pages_nobody() {
     let mut world = fallen_back(true);
     world.set_value(world.current(), Value::Good);

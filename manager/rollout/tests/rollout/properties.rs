@@ -85,7 +85,8 @@ prop_compose! {
 }
 
 impl Scenario {
-    /// Calls `check` after each second. Ends with good values, and without disturbances.
+    /// Calls `check` after each second. Ends with good values, and without disturbances. Those values
+    /// then have to arrive without a command, where the schedule allows.
     fn play(&self, mut check: impl FnMut(&World)) -> World {
         let mut world = World::at_level(self.level, self.platform, self.on_rotate);
         world.has_restart_policy = self.has_restart_policy || self.platform == Platform::Supervised;
@@ -104,14 +105,24 @@ impl Scenario {
 
         world.end_canary(false);
         for (secret, version) in world.current_versions().into_iter().enumerate() {
-            // A good value falls back together with a bad one if neither was proven in between.
-            if world.value(secret, version) != Value::Good || world.granted()[secret] != version {
+            if world.value(secret, version) != Value::Good {
                 world.rotate_secret(secret, Value::Good);
             }
         }
         world.reconnect();
         world.apps.iter_mut().for_each(|app| app.survey_seconds = 0);
         wait(&mut world, 130, &mut check);
+        // A good value falls back together with a bad one if neither was proven in between.
+        if world.granted() != world.current_versions() {
+            if !world.skip_to_next_attempt() {
+                let has_had_its_attempts = world.state.fallbacks().any(|(_, fallback)| {
+                    fallback.failed_attempts >= 5 || world.now.since(fallback.at).as_secs() > 1800
+                });
+                assert!(!self.has_checks || has_had_its_attempts, "{:?}", world.status());
+                (0..2).for_each(|secret| world.rotate_secret(secret, Value::Good));
+            }
+            wait(&mut world, 130, &mut check);
+        }
         world
     }
 }

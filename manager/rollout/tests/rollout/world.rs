@@ -352,6 +352,17 @@ impl World {
         self.problems().into_iter().find(|problem| problem.kind == kind)
     }
 
+    /// Moves the clock to the attempt that `keyhole status` announces. False if there is none.
+    pub(crate) fn skip_to_next_attempt(&mut self) -> bool {
+        let announced = self.report(|report| report.fallback_outlook().next_attempt).flatten();
+        let Some((_, delay)) = announced.as_ref().and_then(|text| text.split_once("again in "))
+        else {
+            return false;
+        };
+        self.now.0 += humantime::parse_duration(delay).unwrap().as_secs() * SECOND;
+        true
+    }
+
     pub(crate) fn wait(&mut self, seconds: u64) {
         for _ in 0..seconds {
             self.now.0 += SECOND;
