@@ -210,6 +210,13 @@ impl Pacing {
     fn check(&mut self, world: &World) {
         let Some(rollout) = world.rollout() else { return };
         let is_ordered = |app: &App| rollout.ordered_runs().any(|target| *target == app.id);
+        // The poll that orders urgent restarts may also begin a fallback, which cannot withdraw them.
+        for step in rollout.progress.steps.iter().filter(|step| step.is_for_earlier_change(rollout))
+        {
+            if world.urgent_change.is_some_and(|urgent| urgent.index == step.change) {
+                self.seen.push((step.replica.run.clone(), 0));
+            }
+        }
         // One successful reload releases the others, and no longer waits for an offline one.
         let has_passed = |app: &App| {
             works(world, app)
