@@ -204,7 +204,7 @@ fn follows_late_open(poll: Poll<'_>, fault: &Fault) -> bool {
 /// to come back.
 ///
 /// A node reports a running container as its unit, but a quick crash leaves no time to find the unit.
-/// The sign is then that a unit was stopped before the container started, and the container never was.
+/// The sign is then that the last stop before the container started was a unit's, and not its own.
 pub(super) fn enclosing_unit<'a>(poll: Poll<'a>, fault: &Fault) -> Option<&'a ReplicaRef> {
     let container = &fault.finding.replica;
     if container.platform != Platform::Container || fault.is_in_place {
@@ -213,11 +213,10 @@ pub(super) fn enclosing_unit<'a>(poll: Poll<'a>, fault: &Fault) -> Option<&'a Re
     let stops = poll.observed.exits.iter().filter(|exit| exit.status == ExitStatus::Stopped);
     let earlier =
         stops.filter(|stop| stop.id.node == container.node && stop.at <= fault.started_at);
-    if earlier.clone().any(|stop| stop.id.is_same_slot(container)) {
-        return None;
-    }
-    let unit_stops = earlier.filter(|stop| stop.id.platform == Platform::Unit);
-    unit_stops.max_by_key(|stop| stop.at).map(|stop| &stop.id)
+    let related = earlier
+        .filter(|stop| stop.id.platform == Platform::Unit || stop.id.is_same_slot(container));
+    let last = related.max_by_key(|stop| stop.at)?;
+    (last.id.platform == Platform::Unit).then_some(&last.id)
 }
 
 pub(super) fn longest_crashed_run(poll: Poll<'_>) -> Duration {

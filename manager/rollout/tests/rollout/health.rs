@@ -69,6 +69,28 @@ fn a_unit_that_removes_its_crashed_container_has_still_failed() {
 }
 
 #[test]
+fn the_container_of_a_unit_is_no_second_replica_because_it_was_once_stopped_under_its_own_name() {
+    let mut world = World::new(Platform::Unit, "restart");
+    world.update(|spec| spec.update.failure_action = None);
+    let end_as_container = |world: &mut World, status| {
+        world.stop(0, status);
+        let exit = world.exits.last_mut().unwrap();
+        exit.id.name = "shop-web-1".to_owned();
+        exit.id.platform = Platform::Container;
+    };
+    (1..3).for_each(|number| world.stop(number, ExitStatus::Stopped));
+    end_as_container(&mut world, ExitStatus::Stopped);
+    world.restart(0);
+    world.wait(9);
+    world.rotate(Value::Good);
+    world.wait(2);
+    end_as_container(&mut world, ExitStatus::Code(3));
+    world.wait(1);
+    assert_eq!(world.state.fallbacks().count(), 0);
+    assert_eq!(world.rollout().unwrap().progress.failure.as_ref().unwrap().lost, []);
+}
+
+#[test]
 fn no_rollback_is_advised_while_other_replicas_run_with_the_value() {
     let mut world = World::new(Platform::Unit, "restart");
     world.rotate(Value::Good);
