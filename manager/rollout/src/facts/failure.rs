@@ -6,7 +6,9 @@
 use std::time::Duration;
 
 use keyhole_domain::Timestamp;
-use keyhole_state::{FindingKind, Platform, ReplicaRef, RolloutProgress, ServiceFailure};
+use keyhole_state::{
+    FindingKind, Platform, ReplicaRef, RolloutChange, RolloutProgress, ServiceFailure,
+};
 
 use super::blame::{CRASH_LOOP_PERIOD, is_crash, is_crash_loop};
 use super::faults::{Fault, enclosing_unit, exit_fault};
@@ -43,7 +45,8 @@ pub(super) fn track(
         }
         return;
     }
-    failure.lost.retain(|lost| has_to_return(poll, replicas, lost));
+    let next_change = poll.rollout.changes().find(|next| next.revision > failure.change.revision);
+    failure.lost.retain(|lost| has_to_return(poll, replicas, lost, next_change));
     if has_recovered(poll, replicas, failure) {
         progress.failure = None;
         // Later polls ignore the faults up to this time, so they no longer pause the rollout.
@@ -101,13 +104,25 @@ fn loses_another_replica(poll: Poll<'_>, fault: &Fault, failure: &ServiceFailure
     fault.is_in_place && (is_first_failed_change || is_older_task)
 }
 
-fn has_to_return(poll: Poll<'_>, replicas: &Replicas, lost: &ReplicaRef) -> bool {
+/// `next_change` is the one that has followed the failed change.
+fn has_to_return(
+    poll: Poll<'_>,
+    replicas: &Replicas,
+    lost: &ReplicaRef,
+    next_change: Option<&RolloutChange>,
+) -> bool {
     // A unit or container may run again and succeed, as a database migration does.
     let later_exit = poll.observed.later_exit(lost);
     if lost.has_stable_name() && later_exit.is_some_and(|exit| exit.has_completed()) {
         return false;
     }
-    replicas.in_slot(lost).is_some() || needs_successor(poll, replicas, lost)
+    // It has returned with other files, and then somebody has stopped it. A stop for a step is awaited by that step.
+    let is_stopped = lost.has_stable_name()
+        && later_exit.zip(next_change).is_some_and(|(exit, next)| {
+            exit.status == ExitStatus::Stopped && exit.receipt.includes(next)
+        })
+        && poll.rollout.progress.steps.iter().all(|step| !step.replica.is_same_slot(lost));
+    replicas.in_slot(lost).is_some() || (!is_stopped && needs_successor(poll, replicas, lost))
 }
 
 /// Whether everything that has failed has been removed, and nothing else runs.

@@ -102,3 +102,18 @@ fn a_replica_that_needs_a_few_starts_after_a_reboot_raises_no_alarm_for_a_minute
         assert_eq!(only_entry(&world).kind, ProblemKind::TasksFailing);
     }
 }
+
+#[test]
+fn a_replica_that_is_stopped_after_its_recovery_is_not_missed() {
+    let mut world = falling_back();
+    world.wait(12);
+    world.roll_back(Version::FIRST);
+    world.wait(10);
+    let lost = &world.rollout().unwrap().progress.failure.as_ref().unwrap().lost[0];
+    let replica = world.apps.iter().position(|app| app.id.is_same_slot(lost)).unwrap();
+    world.stop(replica, ExitStatus::Stopped);
+    for _ in 0..100 {
+        world.wait(1);
+        assert_eq!(world.status(), []);
+    }
+}
