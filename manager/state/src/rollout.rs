@@ -287,6 +287,14 @@ impl Rollout {
     }
 }
 
+impl RolloutChange {
+    /// Whether it came after that change, and has touched all of its secrets again.
+    pub fn replaces(&self, earlier: &Self) -> bool {
+        self.revision > earlier.revision
+            && earlier.secrets.iter().all(|old| self.secrets.iter().any(|new| new.id == old.id))
+    }
+}
+
 impl Step {
     /// Whether the rollout has had another change since this step was ordered.
     pub fn is_for_earlier_change(&self, rollout: &Rollout) -> bool {

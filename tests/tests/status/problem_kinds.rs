@@ -160,7 +160,7 @@ fn reports_tasks_that_crash_after_a_rotation() {
     );
     fixture.wait_for_problem(
         "tasks_end",
-        "this clears when you have started it again, and its tasks have been healthy for a minute",
+        "this clears when you have started it again, and its tasks are healthy",
     );
     wait::until("the dismissal", || {
         fixture.run_remedy("keyhole service update --force jobs");

@@ -17,6 +17,7 @@ use super::replica::{Condition, ReplicaFacts, Replicas};
 use super::slot::{self, occupants_of_steps};
 use super::successor::{is_removed, needs_successor};
 use crate::observation::ExitStatus;
+use crate::status::Status;
 
 /// A failure is over when the service has been healthy for this long.
 pub(crate) const RECOVERY_PERIOD: Duration = Duration::from_secs(60);
@@ -52,7 +53,38 @@ pub(super) fn track(
         // Later polls ignore the faults up to this time, so they no longer pause the rollout.
         // It is between the last fault and now, with a margin for clock skew on both sides.
         progress.judged_until = poll.observed.now.saturating_sub(RECOVERY_PERIOD / 2);
+    } else if is_cured(poll, replicas, failure, faults) {
+        progress.failure = None;
+        progress.judged_until = poll.observed.now.saturating_sub(replicas.monitor / 2);
     }
+}
+
+/// Whether all that has failed has passed with the versions that have replaced the failed ones. That needs
+/// no further minute.
+fn is_cured(
+    poll: Poll<'_>,
+    replicas: &Replicas,
+    failure: &ServiceFailure,
+    faults: &[Fault],
+) -> bool {
+    let Some(cure) = poll.rollout.changes().find(|later| later.replaces(&failure.change)) else {
+        return false;
+    };
+    let has_passed = |replica: &ReplicaFacts| {
+        let receipt = replica.report.receipt;
+        // Without a check, a server that has run on may yet die of the failed value.
+        let is_tested = replica.is_checked || !receipt.began_before(cure);
+        replica.status == Status::Passed && replica.has_read && receipt.includes(cure) && is_tested
+    };
+    let lost = slot::lost(poll, replicas, Some(failure));
+    poll.observed.unresponsive.is_empty()
+        && poll.observed.has_answered(failure.finding.replica.node)
+        && faults.iter().all(|fault| fault.has_exited && fault.change.revision < cure.revision)
+        && lost.iter().all(|slot| slot.occupant.as_ref().is_some_and(has_passed))
+        && replicas.in_slot(&failure.finding.replica).is_none_or(has_passed)
+        && replicas.servers().any(has_passed)
+        && poll.rollout.progress.steps.is_empty()
+        && failure.finding.replica.platform != Platform::Job
 }
 
 /// A change has not caused a crash loop that was under way just before it.

@@ -68,9 +68,7 @@ impl Report<'_> {
             }
             _ => format!("{} changed", names.join(", ")),
         };
-        let latest = &self.facts.rollout.change;
-        let is_replaced = latest.revision != change.revision
-            && change.secrets.iter().all(|old| latest.secrets.iter().any(|new| new.id == old.id));
+        let is_replaced = self.facts.rollout.change.replaces(change);
         let (purpose, command) = if is_replaced && finding.kind != FindingKind::UnhandledSignal {
             let dismiss = self.service_command("update --force");
             let condition = self.recovery_condition(finding);
@@ -103,9 +101,9 @@ impl Report<'_> {
             | Phase::Late(Finding { kind: FindingKind::Missing, replica, .. })
                 if replica.platform == Platform::Process =>
             {
-                "you have started it again, and its tasks have been healthy for a minute"
+                "you have started it again, and its tasks are healthy"
             }
-            _ => "its tasks have been healthy for a minute",
+            _ => "its tasks are healthy again",
         }
     }
 

@@ -1,7 +1,7 @@
 //! One failure has one entry in `keyhole status`, with one command that helps.
 
 use keyhole_domain::Version;
-use keyhole_rollout::ExitStatus;
+use keyhole_rollout::{ExitStatus, Phase};
 use keyhole_state::problems::{Problem, ProblemKind};
 use keyhole_state::{Command, Platform};
 
@@ -116,4 +116,18 @@ fn a_replica_that_is_stopped_after_its_recovery_is_not_missed() {
         world.wait(1);
         assert_eq!(world.status(), []);
     }
+}
+
+#[test]
+fn the_alarm_of_a_pause_ends_when_the_advised_rollback_has_worked() {
+    let mut world = World::new(Platform::Unit, "restart");
+    world.rotate(BAD);
+    world.wait(10);
+    world.roll_back(Version::FIRST);
+    while world.phase() != Some(Phase::Healthy) {
+        assert!(world.problem(ProblemKind::TasksFailing).is_some());
+        world.wait(1);
+    }
+    world.wait(1);
+    assert_eq!(world.status(), []);
 }

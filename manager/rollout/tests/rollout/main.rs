@@ -225,7 +225,7 @@ fn a_unit_that_stops_slowly_is_reported_only_when_its_step_is_late() {
 }
 
 #[test]
-fn a_failure_outlasts_the_rollback_until_the_replica_has_been_healthy_for_a_minute() {
+fn a_failure_outlasts_the_rollback_until_the_replica_is_healthy_again() {
     let mut world = World::new(Platform::Process, "signal:HUP");
     world.rotate(Value::Good);
     world.exit_after_signal(0, ExitStatus::Code(1));
@@ -233,9 +233,9 @@ fn a_failure_outlasts_the_rollback_until_the_replica_has_been_healthy_for_a_minu
     world.wait(3600);
     assert!(world.problem(ProblemKind::TasksFailing).unwrap().text.starts_with("after pw changed"));
     world.restart(0);
-    world.wait(55);
+    world.wait(3);
     assert!(world.problem(ProblemKind::TasksFailing).is_some());
-    world.wait(10);
+    world.wait(3);
     assert_eq!(world.problems(), []);
 }
 
