@@ -76,6 +76,8 @@ pub(crate) struct Facts<'a> {
 
     /// The faults that show that the latest change does not work, oldest first.
     pub(crate) fatal_faults: Vec<Fault>,
+    /// Whether each of those replicas was in a crash loop before the change, too.
+    pub(crate) were_faults_older: bool,
     /// The longest time for which a run has had the latest change before it crashed.
     pub(crate) longest_crashed_run: Duration,
     /// Whether a replica has taken the change by a signal or reload, and has passed.
@@ -118,6 +120,8 @@ impl<'a> Facts<'a> {
             lost: slot::lost(poll, &replicas, history.failure.as_ref()),
             exited: slot::exited(poll, &replicas),
             outdated_one_shots: revival::outdated_one_shots(poll),
+            were_faults_older: !faults.is_empty()
+                && faults.iter().all(|fault| failure::was_crashing_before(poll, fault)),
             longest_crashed_run: faults::longest_crashed_run(poll),
             has_notification_passed: step::has_notification_passed(poll, &replicas),
             restart_loop: restart_loop::node(poll, &replicas),

@@ -226,6 +226,7 @@ impl<'a> Report<'a> {
             notes.push(note);
         } else if is_in_project(service)
             && self.facts.replicas.all.is_empty()
+            && self.facts.restart_loop.is_none()
             && self.assessment.phase == Phase::Healthy
         {
             // A task outlives its container for a moment.

@@ -88,7 +88,7 @@ fn is_cured(
 }
 
 /// A change has not caused a crash loop that was under way just before it.
-fn was_crashing_before(poll: Poll<'_>, fault: &Fault) -> bool {
+pub(super) fn was_crashing_before(poll: Poll<'_>, fault: &Fault) -> bool {
     let earlier_crashes = poll.observed.exits.iter().filter(|exit| {
         is_crash(poll, exit)
             && !exit.receipt.includes(&fault.change)

@@ -174,7 +174,8 @@ impl Report<'_> {
             return (purpose, self.ps_command());
         }
         let mut older = facts.replicas.servers().filter(|replica| replica.is_outdated);
-        if facts.have_older_versions_failed && older.all(ReplicaFacts::is_unhealthy) {
+        let has_older_failed = facts.have_older_versions_failed || facts.were_faults_older;
+        if has_older_failed && older.all(ReplicaFacts::is_unhealthy) {
             let purpose =
                 "the older version fails too, so check the program's log, and list the tasks";
             return (purpose, self.ps_command());

@@ -131,3 +131,16 @@ fn the_alarm_of_a_pause_ends_when_the_advised_rollback_has_worked() {
     world.wait(1);
     assert_eq!(world.status(), []);
 }
+
+#[test]
+fn no_rollback_is_advised_to_a_version_with_which_the_service_kept_crashing() {
+    let mut world = World::new(Platform::Container, "restart");
+    world.has_restart_policy = true;
+    (1..3).for_each(|replica| world.cut_power(replica));
+    world.set_value(Version::FIRST, BAD);
+    world.wait(20);
+    world.rotate(BAD);
+    world.wait(20);
+    let advice = world.report(|report| report.advice()).unwrap();
+    assert!(advice[0].contains("the older version fails too"), "{advice:?}");
+}
