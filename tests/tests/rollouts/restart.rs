@@ -491,3 +491,32 @@ fn a_stop_script_can_remove_the_secret_of_the_service_that_down_has_kept() {
     let refused = systemd.run("docker stop shop-web-1 && keyhole secret rm session");
     assert!(refused.code == 1 && refused.stderr.contains("in use"), "{refused:?}");
 }
+
+#[test]
+#[ignore = "needs root"]
+fn a_server_that_starts_before_its_database_after_a_reboot_raises_no_alarm() {
+    let test_env = TestEnv::new();
+    let disk = test_env.small_disk("disk", 2048);
+    let unit = format!("{WITH_CREDENTIAL}Restart=on-failure\nRestartSec=1s\n");
+    let systemd = Systemd::boot_on(&test_env, &disk, &[("web.service", &unit)]);
+    let script =
+        "trap 'exit 0' TERM; read x </run/secrets/pw; sleep 0.3; [ -e /run/database ] || exit 1
+        echo $x >>$1; sleep 999 & wait";
+    std::fs::write(systemd.dir().join("app"), script).unwrap();
+    systemd.ok(
+        "keyhole cluster init --advertise 127.0.0.1:7070 && echo one | keyhole secret create pw -",
+    );
+    systemd.ok("keyhole service create web --secret pw --on-rotate restart --update-monitor 1s");
+    systemd.ok("touch /run/database && systemctl start web");
+    wait_for_log(&systemd, "log", "one");
+    systemd.ok("echo two | keyhole secret rotate --wait=read pw -");
+
+    systemd.power_off();
+    let systemd = Systemd::boot_again(&test_env, &disk);
+    systemd.wait_until("the node", "keyhole node status --wait");
+    systemd.ok("systemctl start web");
+    systemd.wait_until("two crashes", "[ $(systemctl show -P NRestarts web) -ge 2 ]");
+    let status = systemd.ok("keyhole status; touch /run/database");
+    assert!(!status.contains("TASKS END"), "{status}");
+    wait_for_log(&systemd, "log", "one two two");
+}

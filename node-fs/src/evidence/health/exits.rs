@@ -98,11 +98,13 @@ fn classify(exit: &mut Exit, running: &[&Replica], platforms: &mut Platforms) ->
     let run = &exit.run;
     let state = platforms.query(&run.workload);
     let mut status = state.status(run);
+    // A server may also exit with 0 when it is stopped.
+    let may_have_completed = exit.status == Some(0) && status.platform != Platform::Unit;
     let mut report = v1::ExitReport {
         at: exit.at.0,
         status: exit.status,
         // After a reboot, no platform remembers which programs the shutdown has stopped.
-        is_stopped: run.is_ordered || (exit.status != Some(0) && is_before_boot(exit.at)),
+        is_stopped: run.is_ordered || (!may_have_completed && is_before_boot(exit.at)),
         ..Default::default()
     };
     // The platform may not have noticed the exit yet.
