@@ -53,7 +53,12 @@ pub(super) fn failure(
 
 /// Whether anything shows that the older versions of a fallback, which may just have ended, do not work.
 pub(super) fn have_older_versions_failed(poll: Poll<'_>, replicas: &Replicas) -> bool {
-    let exits = poll.observed.exits.iter();
+    // A later start with them has worked, so an earlier crash had another cause.
+    let passed = replicas.servers().filter(|replica| replica.status == Status::Passed);
+    let with_older =
+        passed.filter(|one| !one.is_canary && one.is_outdated != poll.is_in_fallback());
+    let worked_at = with_older.map(|replica| replica.started_at).max().unwrap_or_default();
+    let exits = poll.observed.exits.iter().filter(|exit| exit.at > worked_at);
     let mut failed = exits.filter(|exit| is_crash(poll, exit) || exit.needs_start());
     failed.any(|exit| suspect(poll, exit).is_some_and(|change| change.is_fallback))
         || replicas.servers().any(|replica| is_unhealthy_with_older_versions(poll, replica))

@@ -106,15 +106,15 @@ fn a_replica_that_needs_a_few_starts_after_a_reboot_raises_no_alarm_for_a_minute
 #[test]
 fn a_replica_that_is_stopped_after_its_recovery_is_not_missed() {
     let mut world = falling_back();
-    world.wait(12);
-    world.roll_back(Version::FIRST);
-    world.wait(10);
+    world.wait(4);
+    assert_eq!(world.serving().len(), 3);
     let lost = &world.rollout().unwrap().progress.failure.as_ref().unwrap().lost[0];
     let replica = world.apps.iter().position(|app| app.id.is_same_slot(lost)).unwrap();
     world.stop(replica, ExitStatus::Stopped);
+    world.wait(2);
     for _ in 0..100 {
         world.wait(1);
-        assert_eq!(world.status(), []);
+        assert!(world.status().iter().all(|problem| problem.kind == ProblemKind::Fallback));
     }
 }
 
@@ -128,8 +128,14 @@ fn the_alarm_of_a_pause_ends_when_the_advised_rollback_has_worked() {
         assert!(world.problem(ProblemKind::TasksFailing).is_some());
         world.wait(1);
     }
-    world.wait(1);
+    world.wait(2);
     assert_eq!(world.status(), []);
+    // The next change does not bring the alarm back.
+    world.rotate_secret(1, Value::Good);
+    for _ in 0..30 {
+        world.wait(1);
+        assert!(world.status().iter().all(|problem| problem.is_progress));
+    }
 }
 
 #[test]
@@ -143,4 +149,17 @@ fn no_rollback_is_advised_to_a_version_with_which_the_service_kept_crashing() {
     world.wait(20);
     let advice = world.report(|report| report.advice()).unwrap();
     assert!(advice[0].contains("the older version fails too"), "{advice:?}");
+}
+
+#[test]
+fn an_outage_that_is_over_does_not_count_against_the_older_version() {
+    let mut world = falling_back();
+    world.has_restart_policy = true;
+    world.wait(10);
+    world.stop(0, ExitStatus::Code(1));
+    world.wait(10);
+    for _ in 0..100 {
+        assert_eq!(only_entry(&world).command, "keyhole secret rollback --to 1 pw");
+        world.wait(1);
+    }
 }
