@@ -43,6 +43,7 @@ pub enum SecretFdError {
 #[derive(Debug)]
 pub struct SecretFd {
     fd: OwnedFd,
+    refusal: Option<SecretFdError>,
 }
 
 impl SecretFd {
@@ -55,41 +56,38 @@ impl SecretFd {
     pub fn init_with(
         fill: impl FnOnce(&mut [u8; 32]) -> Result<(), SecretFdError>,
     ) -> Result<Self, SecretFdError> {
-        let fd = match memfd_secret() {
-            // The kernel has no such call, or a container or SELinux forbids it.
-            Err(error)
-                if matches!(
-                    error.raw_os_error(),
-                    Some(libc::ENOSYS | libc::EPERM | libc::EACCES)
-                ) =>
-            {
-                detached_ramfs_file()?
+        // The kernel may have no such memory, and a container or SELinux may refuse any use of it.
+        let (secret, mut page) = match memfd_secret().and_then(Self::prepare) {
+            Ok(prepared) => prepared,
+            Err(refusal) => {
+                let (secret, page) = Self::prepare(detached_ramfs_file()?)?;
+                (Self { refusal: Some(refusal), ..secret }, page)
             }
-            fd => fd.map_err(|source| SecretFdError::Io { call: "memfd_secret", source })?,
         };
-        Self::fill(fd, fill)
+        fill(page.key_mut())?;
+        Ok(secret)
     }
 
-    fn fill(
-        fd: OwnedFd,
-        fill: impl FnOnce(&mut [u8; 32]) -> Result<(), SecretFdError>,
-    ) -> Result<Self, SecretFdError> {
+    /// Makes all calls that a later user of the descriptor needs.
+    fn prepare(fd: OwnedFd) -> Result<(Self, Page), SecretFdError> {
         // SAFETY: ftruncate takes no pointers. A page's size fits an off_t.
         let sized = unsafe { libc::ftruncate(fd.as_raw_fd(), page_size() as libc::off_t) };
         check(sized, "ftruncate")?;
-        let secret = Self { fd };
-        let mut page = Page::map(secret.fd.as_fd(), libc::PROT_READ | libc::PROT_WRITE)?;
-        fill(page.key_mut())?;
-        Ok(secret)
+        let secret = Self::adopt(fd)?;
+        let page = Page::map(secret.fd.as_fd(), libc::PROT_READ | libc::PROT_WRITE)?;
+        Ok((secret, page))
+    }
+
+    /// Why this process has created the key on a ramfs, if it has.
+    pub fn refusal(&self) -> Option<&SecretFdError> {
+        self.refusal.as_ref()
     }
 
     /// Takes over a descriptor that another process created and passed on. From now on, the
     /// descriptor is closed on exec again.
     pub fn adopt(fd: OwnedFd) -> Result<Self, SecretFdError> {
-        if secret_fs_type(fd.as_fd()).is_none() {
-            return Err(SecretFdError::NotSecret { fd: fd.as_raw_fd() });
-        }
-        let secret = Self { fd };
+        secret_fs_type(fd.as_fd())?;
+        let secret = Self { fd, refusal: None };
         secret.set_inheritable(false)?;
         Ok(secret)
     }
@@ -110,7 +108,7 @@ impl SecretFd {
     /// ramfs file. Call this only when no process uses the key any more. The file cannot be adopted
     /// afterwards.
     pub fn erase(self) -> Result<(), SecretFdError> {
-        if secret_fs_type(self.fd.as_fd()) == Some(RAMFS_MAGIC) {
+        if secret_fs_type(self.fd.as_fd())? == RAMFS_MAGIC {
             memzero(Page::map(self.fd.as_fd(), libc::PROT_READ | libc::PROT_WRITE)?.key_mut());
             // SAFETY: ftruncate takes no pointers, and nobody has the page mapped.
             check(unsafe { libc::ftruncate(self.fd.as_raw_fd(), 0) }, "ftruncate")?;
@@ -205,7 +203,7 @@ impl Page {
         unsafe { self.start.cast().as_ref() }
     }
 
-    /// Call this only for a page that is mapped with PROT_WRITE. Only `SecretFd::fill` and
+    /// Call this only for a page that is mapped with PROT_WRITE. Only `SecretFd::init_with` and
     /// `SecretFd::erase` have such a page.
     fn key_mut(&mut self) -> &mut [u8; 32] {
         // SAFETY: the caller has mapped the page for writing, and `&mut self` makes this the only
@@ -221,31 +219,32 @@ impl Drop for Page {
     }
 }
 
-/// The filesystem type of `fd` if it is one page of secret memory, otherwise `None`.
-fn secret_fs_type(fd: BorrowedFd<'_>) -> Option<libc::__fsword_t> {
+/// The filesystem type of `fd`, which has to be one page of secret memory.
+fn secret_fs_type(fd: BorrowedFd<'_>) -> Result<libc::__fsword_t, SecretFdError> {
     // SAFETY: all-zero is a valid value of both structs, and both calls write within them.
-    unsafe {
+    let (filesystem, file) = unsafe {
         let mut filesystem: libc::statfs = std::mem::zeroed();
         let mut file: libc::stat = std::mem::zeroed();
-        if libc::fstatfs(fd.as_raw_fd(), &raw mut filesystem) != 0 {
-            return None;
-        }
-        if libc::fstat(fd.as_raw_fd(), &raw mut file) != 0 {
-            return None;
-        }
-        let is_page = matches!(filesystem.f_type, SECRETMEM_MAGIC | RAMFS_MAGIC)
-            && file.st_size == page_size() as libc::off_t;
-        is_page.then_some(filesystem.f_type)
+        check(libc::fstatfs(fd.as_raw_fd(), &raw mut filesystem), "fstatfs")?;
+        check(libc::fstat(fd.as_raw_fd(), &raw mut file), "fstat")?;
+        (filesystem, file)
+    };
+    let is_page = matches!(filesystem.f_type, SECRETMEM_MAGIC | RAMFS_MAGIC)
+        && file.st_size == page_size() as libc::off_t;
+    if is_page {
+        Ok(filesystem.f_type)
+    } else {
+        Err(SecretFdError::NotSecret { fd: fd.as_raw_fd() })
     }
 }
 
-fn memfd_secret() -> io::Result<OwnedFd> {
+fn memfd_secret() -> Result<OwnedFd, SecretFdError> {
     // SAFETY: memfd_secret takes flags only.
     let fd = unsafe { libc::syscall(libc::SYS_memfd_secret, libc::O_CLOEXEC) };
     match RawFd::try_from(fd) {
         // SAFETY: the kernel just gave us this descriptor; nobody else owns it.
         Ok(fd) if fd >= 0 => Ok(unsafe { OwnedFd::from_raw_fd(fd) }),
-        _ => Err(io::Error::last_os_error()),
+        _ => Err(SecretFdError::Io { call: "memfd_secret", source: io::Error::last_os_error() }),
     }
 }
 
@@ -296,7 +295,7 @@ mod tests {
     #[test]
     fn the_kernel_itself_cannot_read_the_key_in_a_memfd_secret() {
         let secret = SecretFd::create().unwrap();
-        let hidden = secret_fs_type(secret.as_fd()) == Some(SECRETMEM_MAGIC);
+        let hidden = secret_fs_type(secret.as_fd()).unwrap() == SECRETMEM_MAGIC;
         let key = secret.map().unwrap();
         assert_eq!(memory_at(key.expose().as_ptr() as usize, 32).is_empty(), hidden);
     }
@@ -340,11 +339,9 @@ mod tests {
     #[test]
     #[ignore = "needs root"]
     fn without_memfd_secret_the_key_is_in_a_file_that_nobody_else_can_find() {
-        let fill = |key: &mut [u8; 32]| {
-            *key = [7; 32];
-            Ok(())
-        };
-        let secret = SecretFd::fill(detached_ramfs_file().unwrap(), fill).unwrap();
+        let (secret, mut page) = SecretFd::prepare(detached_ramfs_file().unwrap()).unwrap();
+        *page.key_mut() = [7; 32];
+        drop(page);
         assert!(closes_on_exec(secret.as_raw_fd()));
         let link = std::fs::read_link(format!("/proc/self/fd/{}", secret.as_raw_fd())).unwrap();
         assert_eq!(link.to_str(), Some("/key (deleted)"));

@@ -82,6 +82,9 @@ impl InheritedFds {
                 SecretFd::create()?,
             ),
         };
+        if let Some(reason) = key.refusal() {
+            tracing::info!(%reason, "memfd_secret is unavailable, so the node's key is on a ramfs");
+        }
         let readers = match inherited.take(READERS) {
             Some(readers) => readers,
             None => memfd_with("keyhole-readers", b"")
