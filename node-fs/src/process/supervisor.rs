@@ -19,6 +19,7 @@ pub mod upgrade;
 mod watchdog;
 mod worker;
 
+use std::collections::BTreeSet;
 use std::io;
 use std::os::fd::{AsFd, BorrowedFd, OwnedFd, RawFd};
 use std::path::PathBuf;
@@ -131,14 +132,8 @@ pub fn run(config: SupervisorConfig) -> Result<(), SupervisorError> {
     let mount_point = mount::resolve(&config.mount_point)?;
     let socket = std::path::absolute(&config.control_socket)
         .map_err(system_error("resolve --control-socket"))?;
-    let (mount_point, connection) = match FuseConnection::inherit(&mut inherited, &mount_point)? {
-        Some(inherited) => inherited,
-        None => {
-            let mount_point = MountPoint::claim(&mount_point)?;
-            let connection = FuseConnection::create(&mount_point)?;
-            (mount_point, connection)
-        }
-    };
+    warn_of_lost_fds(&inherited.names());
+    let (mount_point, connection) = FuseConnection::open(&mut inherited, &mount_point)?;
     let inherited_fds =
         InheritedFds::open(&mut inherited, &socket, config.volume_plugin.as_deref())?;
     drop(inherited);
@@ -164,6 +159,23 @@ pub fn run(config: SupervisorConfig) -> Result<(), SupervisorError> {
     };
     let result = supervisor.serve();
     supervisor.shut_down(result)
+}
+
+/// systemd drops a descriptor that SELinux does not let it receive, and tells nobody.
+fn warn_of_lost_fds(received: &BTreeSet<String>) {
+    use inheritance::{CONTROL, HANDLES, INIT, KEY, READERS, RESEND_COUNTS, STATE, VALUES};
+
+    let of_mount = [connection::DEVICE_PREFIX, connection::LOCK, INIT, RESEND_COUNTS, HANDLES];
+    let stored = of_mount.into_iter().chain([STATE, VALUES, KEY, READERS, CONTROL]);
+    let (kept, lost): (Vec<_>, Vec<_>) =
+        stored.partition(|prefix| received.iter().any(|name| name.starts_with(prefix)));
+    if !kept.is_empty() && !lost.is_empty() {
+        tracing::warn!(
+            lost = lost.join(", "),
+            "descriptors of the previous node are missing, so open files or cached secrets may be \
+             lost; if SELinux is enforcing, look for a denial with 'ausearch -m avc'"
+        );
+    }
 }
 
 /// Forbids core dumps and debuggers for this process. The supervisor has no secret in plaintext,

@@ -225,6 +225,36 @@ fn restarts_upgrades_and_crashes_of_the_node_disturb_no_reader() {
 
 #[test]
 #[ignore = "needs root"]
+fn a_restart_survives_the_loss_of_each_stored_descriptor() {
+    let test_env = TestEnv::new();
+    let unit = "[Service]
+LoadCredential=web:/run/keyhole/credentials.sock
+ExecStart=sh -c 'while sleep 0.1; do cat /run/secrets/pw >>/run/seen; done'
+";
+    let systemd = Systemd::boot(&test_env, &[("app.service", unit)]);
+    systemd.start_manager("one\\n");
+    systemd.ok("systemctl start keyhole-node && systemctl start app");
+    let list = "systemd-analyze fdstore keyhole-node | tail -n +2 | cut -d ' ' -f 1 | sort";
+    let count = systemd.ok(list).lines().count();
+    assert!(count >= 10, "{count}");
+    for position in 0..count {
+        // The name of the device changes with each new mount.
+        let name = systemd.ok(list).lines().nth(position).unwrap().to_owned();
+        systemd.ok(&format!(
+            "NOTIFY_SOCKET=/run/systemd/notify systemd-notify --no-block FDSTOREREMOVE=1 FDNAME={name} \
+             --pid=$(systemctl show -P MainPID keyhole-node)"
+        ));
+        systemd.wait_until("the loss", &format!("[ $({list} | wc -l) -lt {count} ]"));
+        systemd.ok("systemctl restart keyhole-node && rm -f /run/seen");
+        systemd.wait_until(&format!("a read without {name}"), "grep -qx one /run/seen");
+        let log = systemd.ok("journalctl --sync; journalctl -o cat -I -u keyhole-node");
+        let kind = name.trim_end_matches(|digit: char| digit.is_ascii_digit());
+        assert!(log.contains(&format!("lost=\"{kind}")), "{log}");
+    }
+}
+
+#[test]
+#[ignore = "needs root"]
 fn a_unit_has_its_secrets_before_its_program_starts() {
     let test_env = TestEnv::new();
     let units = [

@@ -3,6 +3,8 @@
 use std::os::fd::{AsFd, BorrowedFd, OwnedFd};
 use std::path::Path;
 
+use rustix::fs::{FlockOperation, flock};
+
 use super::upgrade::ReceivedFds;
 use super::{SupervisorError, system_error};
 use crate::kernel::mount::{
@@ -17,7 +19,7 @@ pub(super) const LOCK: &str = "lock";
 /// The name of the `/dev/fuse` descriptor is this prefix and the connection's number. FUSE_INIT is
 /// answered only once, and a mount never changes its options. So if a version needs another answer
 /// or other options, change this prefix. The new version then mounts again.
-const DEVICE_PREFIX: &str = "fuse-1-";
+pub(super) const DEVICE_PREFIX: &str = "fuse-1-";
 
 /// A FUSE connection, with everything that is replaced together with it.
 pub(super) struct FuseConnection {
@@ -57,18 +59,32 @@ impl FuseConnection {
         })
     }
 
-    /// The connection and the mount point of the last supervisor. `None` if there was none, or if
-    /// its mount is not at `path`. In this case, its mount is removed.
-    pub(super) fn inherit(
+    /// The connection and the mount point of the last supervisor, or else new ones.
+    pub(super) fn open(
         inherited: &mut ReceivedFds,
         path: &Path,
-    ) -> Result<Option<(MountPoint, Self)>, SupervisorError> {
+    ) -> Result<(MountPoint, Self), SupervisorError> {
+        if let Some(lock) = inherited.take(LOCK) {
+            if let Some(connection) = Self::inherit(inherited, path)? {
+                return Ok((MountPoint::inherit(path.to_owned(), lock), connection));
+            }
+            // Closing it would not do, because systemd has a copy.
+            flock(&lock, FlockOperation::Unlock)
+                .map_err(|error| system_error("unlock the mount point")(error.into()))?;
+        }
+        let mount_point = MountPoint::claim(path)?;
+        let connection = Self::create(&mount_point)?;
+        Ok((mount_point, connection))
+    }
+
+    /// `None` if a descriptor is missing, or if the mount is not at `path`. In that case, it is removed.
+    fn inherit(inherited: &mut ReceivedFds, path: &Path) -> Result<Option<Self>, SupervisorError> {
         let Some((number, device)) = inherited.take_numbered(DEVICE_PREFIX) else {
             return Ok(None);
         };
         let mut take = |name| inherited.take(name);
-        let (Some(init), Some(resend_counts), Some(handles), Some(lock)) =
-            (take(INIT), take(RESEND_COUNTS), take(HANDLES), take(LOCK))
+        let (Some(init), Some(resend_counts), Some(handles)) =
+            (take(INIT), take(RESEND_COUNTS), take(HANDLES))
         else {
             return Ok(None);
         };
@@ -79,7 +95,7 @@ impl FuseConnection {
             return Ok(None);
         }
         let shared_mount = mount.mount().try_clone_to_owned();
-        let connection = Self {
+        Ok(Some(Self {
             device,
             init,
             resend_counts: ResendCounts::from(resend_counts),
@@ -87,8 +103,7 @@ impl FuseConnection {
             mount: Mount::Attached(mount),
             shared_mount: shared_mount.map_err(system_error("share the FUSE mount"))?,
             aborted: false,
-        };
-        Ok(Some((MountPoint::inherit(path.to_owned(), lock), connection)))
+        }))
     }
 
     /// The descriptors for the next supervisor, unless nobody can see the mount yet.
