@@ -17,8 +17,8 @@
 //! - It replaces the dead mounts of earlier nodes, which it knows by their source.
 //! - It looks up the directory of an ended task, so that the kernel forgets all names in it.
 //!
-//! Invariant: if the mounter dies or hangs, only watchers miss something. No task waits for it, and
-//! a change waits for a limited time.
+//! Invariant: if the mounter dies or hangs, running tasks miss only the events for watchers. A change
+//! and the start of a container wait for a limited time.
 
 mod holders;
 mod inner_mounts;
@@ -52,6 +52,8 @@ use crate::{kernel::mountinfo, kernel::sys};
 
 /// How long the mounter may be silent. During a long request, it sends heartbeats.
 const SILENCE_TIMEOUT: Duration = Duration::from_secs(2);
+/// A new mounter may be this slow if a task's start depends on it. Engines wait two minutes for a volume.
+const START_TIMEOUT: Duration = Duration::from_secs(30);
 
 /// Builds the command that starts the mounter: `keyhole node mounter`. This command must call
 /// [`process::run`].
@@ -303,14 +305,24 @@ impl Mounter {
             }
         }
         let mut mounter = self.start()?;
+        // Only watchers miss a late rename, so a rotation never waits long.
+        if matches!(request, Request::Publish { .. } | Request::Withdraw { .. }) {
+            mounter.socket.get_ref().set_read_timeout(Some(START_TIMEOUT))?;
+        }
         match mounter.round_trip(request) {
             Ok(outcomes) => {
+                mounter.socket.get_ref().set_read_timeout(Some(SILENCE_TIMEOUT))?;
                 *running = Some(mounter);
                 Ok(outcomes)
             }
             Err(error) => {
                 self.kill_and_reap(mounter);
-                Err(error)
+                Err(match error.kind() {
+                    io::ErrorKind::WouldBlock => {
+                        io::Error::other("the mounter did not answer in time")
+                    }
+                    _ => error,
+                })
             }
         }
     }

@@ -23,10 +23,14 @@ struct Volumes {
 
 impl Volumes {
     fn start() -> Self {
+        Self::start_with(NodeOptions::default())
+    }
+
+    fn start_with(options: NodeOptions) -> Self {
         let sockets = tempfile::tempdir().unwrap();
         let socket = sockets.path().join("keyhole.sock").display().to_string();
         let args = vec!["--volume-plugin".to_owned(), socket];
-        let machine = Machine::start_with(NodeOptions { args, ..NodeOptions::default() });
+        let machine = Machine::start_with(NodeOptions { args, ..options });
         machine.secret("pw", "hunter2");
         machine.service("web", &["pw"]);
         let volumes = Self { machine, sockets };
@@ -153,6 +157,17 @@ fn watchers_are_notified_of_a_node_restart() {
             });
         }
     });
+}
+
+#[test]
+#[ignore = "needs root"]
+fn a_container_starts_although_the_mounter_is_slow() {
+    let strace = "strace -D -f --seccomp-bpf -e trace=move_mount -e inject=move_mount:delay_exit=2500ms:when=1";
+    let command_prefix = strace.split(' ').map(str::to_owned).collect();
+    let volumes = Volumes::start_with(NodeOptions { command_prefix, ..NodeOptions::default() });
+    let (container, at) = volumes.container("slow");
+    assert_eq!(container.text(at.join("pw")).unwrap(), "hunter2");
+    assert_eq!(volumes.machine.node.test_env().logs().matches("(DELAYED)").count(), 2);
 }
 
 /// The child process of the worker.

@@ -71,7 +71,7 @@ pub enum TaskError {
          grant all its secrets to one service"
     )]
     SecondService(String),
-    #[error("cannot mount a private directory for the task, so it uses the shared mount: {0}")]
+    #[error("cannot mount a private directory for the task: {0}")]
     Directory(std::io::Error),
     /// This worker is shutting down.
     #[error(transparent)]
