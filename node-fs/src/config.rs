@@ -41,6 +41,9 @@ pub struct NodeConfig {
     /// Whether all tasks run in the same namespaces as the node, for example in its container.
     #[serde(default)]
     pub own_namespaces: bool,
+    /// The SELinux label of all files. `None` for the default, if the policy has that.
+    #[serde(default)]
+    pub selinux_context: Option<String>,
     /// How long after a task's end another task of its service can start without a manager.
     #[serde(default)]
     pub offline_grace: Duration,
@@ -90,6 +93,7 @@ impl Default for NodeConfig {
             cgroup_parent: "keyhole".into(),
             allow_delegated_parent: false,
             own_namespaces: false,
+            selinux_context: None,
             offline_grace: Duration::from_secs(3600),
             min_cpu_weight: None,
             identity: IdentitySource::Auto,
@@ -150,6 +154,7 @@ pub fn run(
         control_socket: config.control_socket.clone(),
         volume_plugin: config.volume_plugin.clone(),
         own_namespaces: config.own_namespaces,
+        selinux_context: config.selinux_context.clone(),
         worker: Box::new(worker),
         app: serde_json::to_value(&config)?,
     })?;

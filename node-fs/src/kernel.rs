@@ -13,6 +13,7 @@ pub mod mountinfo;
 pub mod pods;
 pub mod process_handle;
 pub mod processes;
+pub mod security_policy;
 pub mod sys;
 pub mod systemd;
 pub mod unit_reloads;

@@ -122,7 +122,7 @@ pub fn run(config_fd: RawFd, mounter: MounterCommand) -> u8 {
     match serve(config_fd, mounter) {
         Ok(()) => EXIT_CONNECTION_LOST,
         Err(error) => {
-            eprintln!("keyhole: {error}");
+            eprintln!("keyhole: {}", crate::kernel::security_policy::explain(&error));
             error.exit_code()
         }
     }

@@ -11,6 +11,7 @@ use keyhole_client::options::global::GlobalOptions;
 use keyhole_client::options::host;
 use keyhole_commands::{NodeAdminCommand, OperatorRequest};
 use keyhole_node_fs::config::{KubernetesPaths, NodeConfig, NodeError};
+use keyhole_node_fs::kernel::security_policy;
 use keyhole_node_fs::process::supervisor::{SupervisorError, upgrade};
 use keyhole_node_fs::serve::caller::IdentitySource;
 use keyhole_terminal::console::Console;
@@ -74,6 +75,9 @@ pub(crate) struct NodeRunArgs {
     /// Assume that all tasks run in the same container as this node
     #[arg(long)]
     own_namespaces: bool,
+    /// SELinux label of the files [default: system_u:object_r:etc_t:s0]
+    #[arg(long, value_name = "LABEL")]
+    selinux_context: Option<String>,
     /// How to identify the reading process: the fastest way, or /proc
     #[arg(long, value_enum, default_value = "auto")]
     pub(crate) identity: IdentityOption,
@@ -143,7 +147,7 @@ fn start(options: NodeRunArgs) -> Result<(), Failure> {
         Ok(()) => Ok(()),
         // The worker has already printed the reason.
         Err(NodeError::Supervisor(SupervisorError::WorkerFatal)) => std::process::exit(1),
-        Err(error) => Err(Failure::new(error.to_string())),
+        Err(error) => Err(Failure::new(security_policy::explain(&error))),
     }
 }
 
@@ -183,6 +187,7 @@ impl NodeRunArgs {
             },
             allow_delegated_parent: self.allow_delegated_parent,
             own_namespaces: self.own_namespaces,
+            selinux_context: self.selinux_context,
             offline_grace: self.offline_grace,
             min_cpu_weight: self.min_cpu_weight,
             volume_plugin: (self.volume_plugin != Path::new("none")).then_some(self.volume_plugin),

@@ -229,7 +229,7 @@ mod tests {
     fn adopted() -> Superblock {
         let dir = tempfile::tempdir().unwrap();
         let point = crate::kernel::mount::MountPoint::claim(&dir.path().join("m")).unwrap();
-        let superblock = Superblock::create(&point).unwrap();
+        let superblock = Superblock::create(&point, None).unwrap();
         let device = superblock.device().try_clone_to_owned().unwrap();
         adopt(Nothing, device, superblock.init(), 1).unwrap();
         superblock

@@ -213,8 +213,8 @@ pub struct Superblock {
 
 impl Superblock {
     /// Opens `/dev/fuse`, makes the filesystem for this mount point, and reads the kernel's
-    /// `FUSE_INIT` request.
-    pub fn create(at: &MountPoint) -> Result<Self, MountError> {
+    /// `FUSE_INIT` request. `label` is the SELinux context of its files.
+    pub fn create(at: &MountPoint, label: Option<&str>) -> Result<Self, MountError> {
         let device: OwnedFd = File::options()
             .read(true)
             .write(true)
@@ -223,7 +223,7 @@ impl Superblock {
             .into();
         let context = rustix::mount::fsopen("fuse", FsOpenFlags::FSOPEN_CLOEXEC)
             .map_err(system_error("open a FUSE filesystem context"))?;
-        configure(&context, &device, &at.id()?)?;
+        configure(&context, &device, &at.id()?, label)?;
         let attributes = MountAttrFlags::MOUNT_ATTR_RDONLY
             | MountAttrFlags::MOUNT_ATTR_NOSUID
             | MountAttrFlags::MOUNT_ATTR_NODEV
@@ -391,11 +391,16 @@ impl FuseControl {
     }
 }
 
-fn configure(context: &OwnedFd, device: &OwnedFd, id: &str) -> Result<(), MountError> {
+fn configure(
+    context: &OwnedFd,
+    device: &OwnedFd,
+    id: &str,
+    label: Option<&str>,
+) -> Result<(), MountError> {
     let device = device.as_raw_fd().to_string();
     // The source tells people, `keyhole dev` and later nodes who made the mount.
     let source = format!("keyhole-{}-{id}", std::process::id());
-    let settings = [
+    let mut settings = vec![
         ("source", source.as_str()),
         ("subtype", "keyhole"),
         ("fd", device.as_str()),
@@ -403,6 +408,10 @@ fn configure(context: &OwnedFd, device: &OwnedFd, id: &str) -> Result<(), MountE
         ("user_id", "0"),
         ("group_id", "0"),
     ];
+    if let Some(label) = label {
+        // Without `fscontext`, the filesystem would get the label of its files, which no policy can mount.
+        settings.extend([("fscontext", "system_u:object_r:fusefs_t:s0"), ("context", label)]);
+    }
     for (key, value) in settings {
         rustix::mount::fsconfig_set_string(context, key, value)
             .map_err(system_error(format!("set the mount option {key}={value}")))?;

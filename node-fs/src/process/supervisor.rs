@@ -71,6 +71,8 @@ pub enum SupervisorError {
     /// The mount could not be created or attached.
     #[error(transparent)]
     Mount(#[from] MountError),
+    #[error("{source}; check that the policy knows the label {label} of --selinux-context")]
+    Label { label: String, source: MountError },
     /// The control socket could not be created.
     #[error(transparent)]
     Listener(#[from] keyhole_wire::private_socket::ListenerError),
@@ -103,6 +105,8 @@ pub struct SupervisorConfig {
     /// Whether all tasks run in the same namespaces as the node. Then the machine need not see the
     /// mount.
     pub own_namespaces: bool,
+    /// The SELinux label of all files. `None` for the default, if the policy has that.
+    pub selinux_context: Option<String>,
     /// Builds the command that starts a worker: `keyhole node worker --config-fd N`.
     pub worker: WorkerCommand,
     /// The settings forevery worker. All paths in them must be absolute. The settings must not
@@ -133,7 +137,8 @@ pub fn run(config: SupervisorConfig) -> Result<(), SupervisorError> {
     let socket = std::path::absolute(&config.control_socket)
         .map_err(system_error("resolve --control-socket"))?;
     warn_of_lost_fds(&inherited.names());
-    let (mount_point, connection) = FuseConnection::open(&mut inherited, &mount_point)?;
+    let (mount_point, connection) =
+        FuseConnection::open(&mut inherited, &mount_point, config.selinux_context.as_deref())?;
     let inherited_fds =
         InheritedFds::open(&mut inherited, &socket, config.volume_plugin.as_deref())?;
     drop(inherited);
@@ -362,7 +367,8 @@ impl Supervisor {
 
     fn remount(&mut self) -> Result<(), SupervisorError> {
         self.connection.detach()?;
-        self.connection = FuseConnection::create(&self.mount_point)?;
+        self.connection =
+            FuseConnection::create(&self.mount_point, self.config.selinux_context.as_deref())?;
         Ok(())
     }
 

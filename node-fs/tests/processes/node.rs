@@ -21,6 +21,7 @@ pub(crate) fn supervise(dir: PathBuf, app: &str) -> ExitCode {
         control_socket: dir.join("node.sock"),
         volume_plugin: None,
         own_namespaces: true,
+        selinux_context: None,
         worker: Box::new(|manifest| {
             let mut command = Command::new("/proc/self/exe");
             command.arg("worker").arg(manifest.to_string());

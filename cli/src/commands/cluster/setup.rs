@@ -24,6 +24,7 @@ use keyhole_manager::app::{self, JoinManager, ManagerConfig, StartError};
 use keyhole_manager::store::Store;
 use keyhole_manager::unlock::{FirstUnlockKey, UnlockProgram};
 use keyhole_node_fs::cluster::join::{IdentityStore, JoinCredential, Membership};
+use keyhole_node_fs::kernel::security_policy;
 use keyhole_node_fs::memory::registry;
 use keyhole_proto::v1;
 use keyhole_proto::v1::operator_client::OperatorClient;
@@ -175,7 +176,7 @@ fn start_failure(error: StartError) -> Failure {
         StartError::Port(_) => {
             Failure::new(format!("{error} (KEYHOLE_MANAGER_RUN_LISTEN in {place})"))
         }
-        error => Failure::new(error),
+        error => Failure::new(security_policy::explain(&error)),
     }
 }
 

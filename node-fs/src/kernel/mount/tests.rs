@@ -41,7 +41,7 @@ fn the_attached_mount_is_read_only_and_its_detached_clone_is_not() {
     let scratch = Scratch::new();
     let path = scratch.at("deep/secrets");
     let point = MountPoint::claim(&path).unwrap();
-    let superblock = Superblock::create(&point).unwrap();
+    let superblock = Superblock::create(&point, None).unwrap();
     // The kernel's request begins with its length and opcode 26 (FUSE_INIT).
     let init = superblock.init().to_vec();
     assert_eq!(init[..4], u32::try_from(init.len()).unwrap().to_ne_bytes());
@@ -70,7 +70,7 @@ fn detaching_takes_our_mount_even_when_covered() {
     let scratch = Scratch::new();
     let path = scratch.at("m");
     let point = MountPoint::claim(&path).unwrap();
-    let mount = Superblock::create(&point).unwrap().attach(&point).unwrap();
+    let mount = Superblock::create(&point, None).unwrap().attach(&point).unwrap();
     rustix::mount::mount("none", &path, "tmpfs", rustix::mount::MountFlags::empty(), None).unwrap();
     let entries = scratch.mounts();
     let cover = mountinfo::top_mount_at(&entries, &path).unwrap();
@@ -89,7 +89,7 @@ fn a_mount_point_is_refused_as_long_as_another_node_has_it() {
     let path = scratch.at("m");
     let claimed = MountPoint::claim(&path).unwrap();
     assert!(matches!(MountPoint::claim(&path), Err(MountError::Served { .. })));
-    let mount = Superblock::create(&claimed).unwrap().attach(&claimed).unwrap();
+    let mount = Superblock::create(&claimed, None).unwrap().attach(&claimed).unwrap();
     assert!(matches!(MountPoint::claim(&path), Err(MountError::Served { .. })));
     assert!(matches!(remove_stale(&path), Err(MountError::Served { .. })));
     assert_eq!(scratch.mounts().len(), 1);
@@ -100,7 +100,7 @@ fn a_mount_point_is_refused_as_long_as_another_node_has_it() {
 
 /// Attaches a FUSE filesystem and closes its connection, as a crash does.
 fn crash_at(point: &MountPoint) {
-    drop(Superblock::create(point).unwrap().attach(point).unwrap());
+    drop(Superblock::create(point, None).unwrap().attach(point).unwrap());
 }
 
 #[test]

@@ -10,6 +10,7 @@ use super::{SupervisorError, system_error};
 use crate::kernel::mount::{
     AttachedMount, FuseControl, MountError, MountPoint, Superblock, is_bound,
 };
+use crate::kernel::security_policy::{self, DEFAULT_CONTEXT};
 use crate::memory::handles::HandleCounts;
 use crate::memory::resend_counts::ResendCounts;
 use crate::process::inheritance::{HANDLES, INIT, RESEND_COUNTS, memfd_with};
@@ -41,8 +42,21 @@ enum Mount {
 }
 
 impl FuseConnection {
-    pub(super) fn create(at: &MountPoint) -> Result<Self, SupervisorError> {
-        let superblock = Superblock::create(at)?;
+    /// `label` is the SELinux context that an administrator has chosen.
+    pub(super) fn create(at: &MountPoint, label: Option<&str>) -> Result<Self, SupervisorError> {
+        let superblock = match label {
+            _ if !security_policy::has_selinux() => Superblock::create(at, None)?,
+            Some(label) => Superblock::create(at, Some(label))
+                .map_err(|source| SupervisorError::Label { label: label.to_owned(), source })?,
+            None => Superblock::create(at, Some(DEFAULT_CONTEXT)).or_else(|error| {
+                tracing::warn!(
+                    %error,
+                    "cannot give the mount its SELinux label, so confined programs may be refused \
+                     their files; choose a label with --selinux-context"
+                );
+                Superblock::create(at, None)
+            })?,
+        };
         let device = superblock.device().try_clone_to_owned();
         let mount = superblock.mount().try_clone_to_owned();
         Ok(Self {
@@ -63,6 +77,7 @@ impl FuseConnection {
     pub(super) fn open(
         inherited: &mut ReceivedFds,
         path: &Path,
+        label: Option<&str>,
     ) -> Result<(MountPoint, Self), SupervisorError> {
         if let Some(lock) = inherited.take(LOCK) {
             if let Some(connection) = Self::inherit(inherited, path)? {
@@ -73,7 +88,7 @@ impl FuseConnection {
                 .map_err(|error| system_error("unlock the mount point")(error.into()))?;
         }
         let mount_point = MountPoint::claim(path)?;
-        let connection = Self::create(&mount_point)?;
+        let connection = Self::create(&mount_point, label)?;
         Ok((mount_point, connection))
     }
 

@@ -175,7 +175,7 @@ fn session() -> (fuser::Session<Nothing>, std::os::fd::OwnedFd) {
     .unwrap();
     let dir = tempfile::tempdir().unwrap();
     let point = crate::kernel::mount::MountPoint::claim(&dir.path().join("m")).unwrap();
-    let superblock = crate::kernel::mount::Superblock::create(&point).unwrap();
+    let superblock = crate::kernel::mount::Superblock::create(&point, None).unwrap();
     rustix::net::send(&ours, superblock.init(), SendFlags::empty()).unwrap();
     let acl = fuser::SessionACL::All;
     let session = fuser::Session::from_fd(Nothing, theirs, acl, fuser::Config::default()).unwrap();

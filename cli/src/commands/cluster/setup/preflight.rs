@@ -8,6 +8,7 @@ use std::path::Path;
 
 use keyhole_node_fs::config::NodeConfig;
 use keyhole_node_fs::kernel::mount::{MountError, MountPoint};
+use keyhole_node_fs::kernel::security_policy::explain;
 use keyhole_node_fs::serve::requirements;
 use keyhole_terminal::console::Console;
 use keyhole_terminal::failure::Failure;
@@ -34,7 +35,7 @@ pub(super) fn check_node(
     settings: &UnitVariables,
     options_file: Option<&Path>,
 ) -> Result<(), Failure> {
-    requirements::check().map_err(Failure::new)?;
+    requirements::check().map_err(|error| Failure::new(explain(&error)))?;
     check_can_enable(NODE)?;
     check_writable(NODE_DIR)?;
     let has_units = settings.variables().is_some();
@@ -54,15 +55,17 @@ fn check_machine(config: &NodeConfig, has_units: bool) -> Result<(), Failure> {
     if !has_units && !config.own_namespaces {
         requirements::check_namespaces().map_err(Failure::new)?;
     }
-    requirements::check_privileges(&config.cgroup_parent).map_err(Failure::new)?;
+    requirements::check_privileges(&config.cgroup_parent)
+        .map_err(|error| Failure::new(explain(&error)))?;
     match MountPoint::check_free(&config.mount) {
         Ok(()) => Ok(()),
         // An application may have started the unit before the join.
         Err(MountError::Served { .. }) if services::is_started(NODE) => Ok(()),
         Err(error) if has_units => {
+            let error = explain(&error);
             Err(Failure::new(format!("{error} (KEYHOLE_NODE_RUN_MOUNT in {UNIT_FILE})")))
         }
-        Err(error) => Err(Failure::new(error)),
+        Err(error) => Err(Failure::new(explain(&error))),
     }
 }
 
@@ -89,6 +92,7 @@ fn check_writable(path: &str) -> Result<(), Failure> {
         std::fs::File::options().append(true).open(existing).map(drop)
     };
     written.map_err(|error| {
+        let error = explain(&error);
         Failure::new(format!(
             "cannot write to {path}, so nothing was changed: {error}; make it writable, and try again"
         ))
