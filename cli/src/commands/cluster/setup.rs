@@ -125,6 +125,7 @@ impl ClusterInitArgs {
         settings.save()?;
         services::enable(MANAGER)?;
         services::wait_for_manager(console, &config.socket).await?;
+        services::widen_apparmor_profiles(console);
         services::enable(NODE)?;
         services::wait_for_node(console, settings.node_socket()).await?;
 
@@ -291,6 +292,7 @@ impl ClusterJoinArgs {
             services::enable(MANAGER)?;
             services::wait_for_manager(console, &socket).await?;
         } else {
+            services::widen_apparmor_profiles(console);
             services::enable(NODE)?;
             services::wait_for_node(console, settings.node_socket()).await?;
         }

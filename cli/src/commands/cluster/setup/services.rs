@@ -58,6 +58,16 @@ pub(super) fn enable(unit: &str) -> Result<(), Failure> {
     Err(Failure::new(format!("{unit} failed to start: {reason}")))
 }
 
+/// Lets programs with an AppArmor profile read their secrets. The package's script says what it does.
+pub(super) fn widen_apparmor_profiles(console: &mut Console) {
+    let script = "/usr/lib/keyhole/apparmor";
+    if Command::new(script).arg("join").status().is_ok_and(|status| !status.success()) {
+        console.warn(&format!(
+            "confined programs may be refused their secrets; run '{script} enable'"
+        ));
+    }
+}
+
 fn systemctl(args: &[&str]) -> Result<String, Failure> {
     run("systemctl", args)
 }
