@@ -24,7 +24,9 @@ use std::fs::File;
 use std::io;
 use std::os::fd::{AsFd, BorrowedFd, OwnedFd};
 
-use fuser::{Config, Filesystem, MountOption, Notifier, Session, SessionACL};
+use fuser::{
+    Config, Filesystem, InitFlags, KernelConfig, MountOption, Notifier, Session, SessionACL,
+};
 use rustix::io::Errno;
 use rustix::net::{AddressFamily, RecvFlags, SendFlags, SocketFlags, SocketType};
 
@@ -57,10 +59,28 @@ pub struct FuseSession<F: Filesystem> {
     resends: bool,
 }
 
-/// Takes over the connection `device`, whose `FUSE_INIT` request was `init`.
-///
-/// The filesystem's `init` must ask for the same features in every worker. The reason is that the
-/// kernel uses only the first worker's reply.
+/// Chooses the features of the connection. The kernel uses only the first worker's choice, and that
+/// worker may be of another release. So no release may change how requests are encoded.
+pub fn request_features(config: &mut KernelConfig) {
+    // fuser asks for these by default, but did not in the workers of 0.6.
+    config.remove_capabilities(InitFlags::FUSE_SETXATTR_EXT | InitFlags::FUSE_ASYNC_DIO);
+    // Without FUSE_PARALLEL_DIROPS, one blocked LOOKUP would block all other lookups in the
+    // root directory. FUSE_NO_EXPORT_SUPPORT prevents access to inodes by file handle (S41).
+    // FUSE_ALLOW_IDMAP is for containers in user namespaces. All are optional, because older
+    // kernels lack them.
+    for wanted in [
+        InitFlags::FUSE_PARALLEL_DIROPS,
+        InitFlags::FUSE_NO_EXPORT_SUPPORT,
+        InitFlags::FUSE_ALLOW_IDMAP,
+    ] {
+        if config.add_capabilities(wanted).is_err() {
+            tracing::info!(?wanted, "this kernel does not support a FUSE feature");
+        }
+    }
+}
+
+/// Takes over the connection `device`, whose `FUSE_INIT` request was `init`. The filesystem's `init`
+/// must call [`request_features`].
 pub fn adopt<F: Filesystem>(
     filesystem: F,
     device: OwnedFd,
@@ -181,7 +201,34 @@ mod tests {
 
     struct Nothing;
 
-    impl Filesystem for Nothing {}
+    impl Filesystem for Nothing {
+        fn init(&mut self, _: &fuser::Request, config: &mut KernelConfig) -> io::Result<()> {
+            request_features(config);
+            Ok(())
+        }
+    }
+
+    #[test]
+    fn the_features_are_those_of_earlier_releases() {
+        // A `fuse_in_header` for FUSE_INIT, and a `fuse_init_in` of version 7.44 that offers everything.
+        let mut init = [0_u32; 26];
+        init[..3].copy_from_slice(&[104, 26, 2]);
+        init[10..15].copy_from_slice(&[7, 44, 4096, u32::MAX, u32::MAX]);
+        let (kernel, device) = std::os::unix::net::UnixDatagram::pair().unwrap();
+        adopt(Nothing, device.into(), init.map(u32::to_ne_bytes).as_flattened(), 1).unwrap();
+
+        let mut reply = [0; 80];
+        while kernel.recv(&mut reply).unwrap() < reply.len() {}
+        let word = |at: usize| u64::from(u32::from_ne_bytes(reply[at..][..4].try_into().unwrap()));
+        let expected = InitFlags::FUSE_ASYNC_READ
+            | InitFlags::FUSE_BIG_WRITES
+            | InitFlags::FUSE_PARALLEL_DIROPS
+            | InitFlags::FUSE_MAX_PAGES
+            | InitFlags::FUSE_INIT_EXT
+            | InitFlags::FUSE_NO_EXPORT_SUPPORT
+            | InitFlags::FUSE_ALLOW_IDMAP;
+        assert_eq!(InitFlags::from_bits_retain(word(28) | word(48) << 32), expected);
+    }
 
     #[test]
     #[ignore = "needs root"]

@@ -12,18 +12,19 @@ use std::io;
 use std::os::unix::ffi::OsStrExt;
 use std::path::Path;
 use std::sync::Arc;
-use std::time::SystemTime;
 
 use fuser::{
-    AccessFlags, BsdFileFlags, CopyFileRangeFlags, Errno, FileHandle, Filesystem, FopenFlags,
-    Generation, INodeNo, InitFlags, IoctlFlags, KernelConfig, LockOwner, OpenFlags, Owner,
-    PollEvents, PollFlags, PollNotifier, RenameFlags, ReplyAttr, ReplyCreate, ReplyData,
+    AccessFlags, CopyFileRangeFlags, Errno, FallocateFlags, FileHandle, FileType, Filesystem,
+    FopenFlags, Generation, INodeNo, IoctlFlags, KernelConfig, LockOwner, Mode, OpenFlags, Owner,
+    PollEvents, PollNotifier, RenameFlags, ReplyAttr, ReplyCopyFileRange, ReplyCreate, ReplyData,
     ReplyDirectory, ReplyEmpty, ReplyEntry, ReplyIoctl, ReplyOpen, ReplyPoll, ReplyStatfs,
-    ReplyStatx, ReplyWrite, ReplyXattr, Request, StatxMask, TimeOrNow, WriteFlags,
+    ReplyStatx, ReplyWrite, ReplyXattr, Request, SecurityContext, SetAttr, StatxMask, WriteFlags,
+    XattrFlags,
 };
 use keyhole_domain::TaskId;
 use keyhole_view::{GENERATION, Ino, LookupEntry, StatFs, XattrAnswer, is_setup_process};
 
+use crate::kernel::handover;
 use crate::kernel::processes::read_text;
 use crate::memory::resend_counts::{ResendCounts, ResendVerdict};
 use crate::process::meter::RequestMeter;
@@ -184,19 +185,7 @@ fn reply_xattr(answer: Result<XattrAnswer, Errno>, reply: ReplyXattr) {
 
 impl Filesystem for SecretsFilesystem {
     fn init(&mut self, _: &Request, config: &mut KernelConfig) -> io::Result<()> {
-        // Without FUSE_PARALLEL_DIROPS, one blocked LOOKUP would block all other lookups in the
-        // root directory. FUSE_NO_EXPORT_SUPPORT prevents access to inodes by file handle (S41).
-        // FUSE_ALLOW_IDMAP is for containers in user namespaces. All are optional, because older
-        // kernels lack them.
-        for wanted in [
-            InitFlags::FUSE_PARALLEL_DIROPS,
-            InitFlags::FUSE_NO_EXPORT_SUPPORT,
-            InitFlags::FUSE_ALLOW_IDMAP,
-        ] {
-            if config.add_capabilities(wanted).is_err() {
-                tracing::info!(?wanted, "this kernel does not support a FUSE feature");
-            }
-        }
+        handover::request_features(config);
         Ok(())
     }
 
@@ -419,9 +408,8 @@ impl Filesystem for SecretsFilesystem {
         _: &Request,
         _: INodeNo,
         _: FileHandle,
-        _: PollNotifier,
         _: PollEvents,
-        _: PollFlags,
+        _: Option<PollNotifier>,
         reply: ReplyPoll,
     ) {
         reply.error(Errno::ENOSYS);
@@ -433,7 +421,6 @@ impl Filesystem for SecretsFilesystem {
         _: &Request,
         _: INodeNo,
         _: Option<FileHandle>,
-        _: u32,
         _: StatxMask,
         reply: ReplyStatx,
     ) {
@@ -450,18 +437,8 @@ impl Filesystem for SecretsFilesystem {
         &self,
         _: &Request,
         _: INodeNo,
-        _: Option<u32>,
-        _: Option<u32>,
-        _: Option<u32>,
-        _: Option<u64>,
-        _: Option<TimeOrNow>,
-        _: Option<TimeOrNow>,
-        _: Option<SystemTime>,
+        _: SetAttr,
         _: Option<FileHandle>,
-        _: Option<SystemTime>,
-        _: Option<SystemTime>,
-        _: Option<SystemTime>,
-        _: Option<BsdFileFlags>,
         _: bool,
         reply: ReplyAttr,
     ) {
@@ -473,10 +450,12 @@ impl Filesystem for SecretsFilesystem {
         _: &Request,
         _: INodeNo,
         _: &OsStr,
-        _: u32,
-        _: u32,
+        _: FileType,
+        _: Mode,
+        _: Mode,
         _: u32,
         _: Owner,
+        _: &[SecurityContext<'_>],
         reply: ReplyEntry,
     ) {
         reply.error(Errno::EROFS);
@@ -487,9 +466,10 @@ impl Filesystem for SecretsFilesystem {
         _: &Request,
         _: INodeNo,
         _: &OsStr,
-        _: u32,
-        _: u32,
+        _: Mode,
+        _: Mode,
         _: Owner,
+        _: &[SecurityContext<'_>],
         reply: ReplyEntry,
     ) {
         reply.error(Errno::EROFS);
@@ -511,7 +491,16 @@ impl Filesystem for SecretsFilesystem {
         }
     }
 
-    fn symlink(&self, _: &Request, _: INodeNo, _: &OsStr, _: &Path, _: Owner, reply: ReplyEntry) {
+    fn symlink(
+        &self,
+        _: &Request,
+        _: INodeNo,
+        _: &OsStr,
+        _: &Path,
+        _: Owner,
+        _: &[SecurityContext<'_>],
+        reply: ReplyEntry,
+    ) {
         reply.error(Errno::EROFS);
     }
 
@@ -557,11 +546,12 @@ impl Filesystem for SecretsFilesystem {
         _: &Request,
         _: INodeNo,
         _: &OsStr,
-        _: u32,
-        _: u32,
-        _: i32,
+        _: Mode,
+        _: Mode,
+        _: OpenFlags,
         _: bool,
         _: Owner,
+        _: &[SecurityContext<'_>],
         reply: ReplyCreate,
     ) {
         reply.error(Errno::EROFS);
@@ -573,8 +563,9 @@ impl Filesystem for SecretsFilesystem {
         _: INodeNo,
         _: &OsStr,
         _: &[u8],
-        _: i32,
+        _: XattrFlags,
         _: u32,
+        _: bool,
         reply: ReplyEmpty,
     ) {
         reply.error(Errno::EROFS);
@@ -591,7 +582,7 @@ impl Filesystem for SecretsFilesystem {
         _: FileHandle,
         _: u64,
         _: u64,
-        _: i32,
+        _: FallocateFlags,
         reply: ReplyEmpty,
     ) {
         reply.error(Errno::EROFS);
@@ -608,7 +599,7 @@ impl Filesystem for SecretsFilesystem {
         _: u64,
         _: u64,
         _: CopyFileRangeFlags,
-        reply: ReplyWrite,
+        reply: ReplyCopyFileRange,
     ) {
         reply.error(Errno::EROFS);
     }
