@@ -35,7 +35,7 @@ use crate::commands::task::{DEFAULT_WAIT, millis};
 pub(crate) const EXAMPLES: &str = "Examples:\n  \
     keyhole run --service web -- ./app --port 80\n  \
     keyhole run --service web --env DB_PASSWORD=db_password -- ./app\n  \
-    keyhole run --service web --uid 33 --gid 33 -- cat /run/secrets/db_password\n\n\
+    keyhole run --service web --uid 33 -- cat /run/secrets/db_password\n\n\
     The exit code is that of the command, 125 if keyhole failed, 126 if the command cannot be executed, or \
     127 if it is not found.";
 
@@ -48,7 +48,7 @@ pub(crate) struct RunArgs {
     /// Run as this numeric user id, with its HOME and without supplementary groups
     #[arg(long, value_parser = numeric_id)]
     uid: Option<u32>,
-    /// Run as this numeric group id [default: the same as --uid]
+    /// Run as this numeric group id [default: the group of the account of --uid, or else that number]
     #[arg(long, value_parser = numeric_id)]
     gid: Option<u32>,
     /// Time to wait for the task's files
@@ -90,7 +90,7 @@ impl RunArgs {
 
         let is_root = rustix::process::geteuid().is_root();
         if !is_root && let Some(mount) = self.mount_of_unit()? {
-            self.prepare_command(&mount, &mut command)?;
+            self.prepare_command(&mount, &mut command, console)?;
             return Err(cannot_start(&file, &command.exec()));
         }
 
@@ -120,10 +120,11 @@ impl RunArgs {
             ));
         }
 
-        let failure = match enter(&task).and_then(|()| self.prepare_command(mount, &mut command)) {
-            Ok(()) => cannot_start(&file, &command.exec()),
-            Err(failure) => failure,
-        };
+        let failure =
+            match enter(&task).and_then(|()| self.prepare_command(mount, &mut command, console)) {
+                Ok(()) => cannot_start(&file, &command.exec()),
+                Err(failure) => failure,
+            };
 
         // The command could not be started, so remove its task. The node still accepts this
         // connection, because it was opened before the user changed. If the removal fails, the task
@@ -180,8 +181,14 @@ impl RunArgs {
 
     /// Changes the user, and then reads the files as the task's own process, so that it is recorded
     /// as the reader and file permissions apply.
-    fn prepare_command(&self, mount: &Path, command: &mut Command) -> Result<(), Failure> {
-        user::switch(self.uid, self.gid).map_err(|error| {
+    fn prepare_command(
+        &self,
+        mount: &Path,
+        command: &mut Command,
+        console: &mut Console,
+    ) -> Result<(), Failure> {
+        let gid = self.gid.or_else(|| Some(user::default_group(self.uid?, mount, console)));
+        user::switch(self.uid, gid).map_err(|error| {
             Failure::new(format!("cannot change to --uid and --gid: {error}; run this as root"))
         })?;
         let target = |arg: &str| {

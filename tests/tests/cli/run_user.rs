@@ -65,3 +65,28 @@ fn another_user_gets_its_own_home_unless_the_caller_chose_one() {
         assert_eq!(output.stdout.trim(), expected, "{variables} {uid}: {}", output.stderr);
     }
 }
+
+#[test]
+#[ignore = "needs root"]
+fn a_user_gets_its_own_group_unless_a_secret_needs_the_old_one() {
+    let test_env = TestEnv::new();
+    let systemd = Systemd::boot(&test_env, &[]);
+    systemd.start_manager("one");
+    systemd.ok("systemctl start keyhole-node && keyhole node status --wait");
+    systemd.ok("groupadd -g 702 report && useradd -r -u 701 -g report report");
+    for (grant, ids, groups, warns) in [
+        ("gid=701,mode=0444", "--uid 701", "702", false),
+        ("uid=701,gid=701,mode=0440", "--uid 701", "702", false),
+        ("uid=0,gid=701,mode=0440", "--uid 701", "701", true),
+        ("gid=701", "--uid 701 --gid 701", "701", false),
+        ("gid=4242", "--uid 4242", "4242", false),
+    ] {
+        systemd
+            .ok(&format!("keyhole service update web --secret-add source=pw,target=db/pw,{grant}"));
+        let output = systemd.log_in(&format!(
+            "keyhole run --service web {ids} -- sh -c 'id -G; cat /run/secrets/db/pw'"
+        ));
+        assert_eq!(output.stdout, format!("{groups}\none"), "{grant} {ids}: {}", output.stderr);
+        assert_eq!(output.stderr.contains("add --gid 701"), warns, "{grant} {ids}");
+    }
+}
