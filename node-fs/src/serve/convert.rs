@@ -34,5 +34,6 @@ pub(crate) fn file_type(kind: InodeKind) -> FileType {
     match kind {
         InodeKind::File => FileType::RegularFile,
         InodeKind::Directory => FileType::Directory,
+        InodeKind::Link => FileType::Symlink,
     }
 }

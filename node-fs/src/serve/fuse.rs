@@ -2,7 +2,7 @@
 //! see, and sends the reply.
 //!
 //! The crate `keyhole-view` has the rules about who sees what, and also the errno values.
-//! Invariant: only LOOKUP, OPENDIR, OPEN and xattr requests give access. The caller of such a
+//! Invariant: only LOOKUP, READLINK, OPENDIR, OPEN and xattr requests give access. The caller of such a
 //! request waits for the reply. So no other thread can have the caller's thread id yet. READ needs
 //! only an open handle. A LOOKUP is never delayed, because all callers that look up the same name
 //! would wait too. Processes whose task has no files yet wait in GETATTR.
@@ -380,9 +380,16 @@ impl Filesystem for SecretsFilesystem {
         reply.ok();
     }
 
-    fn readlink(&self, _: &Request, _: INodeNo, reply: ReplyData) {
-        // There are no symbolic links, so the kernel never sends this request.
-        reply.error(Errno::EINVAL);
+    fn readlink(&self, request: &Request, ino: INodeNo, reply: ReplyData) {
+        let _serving = self.meter.serving();
+        let target = self.answer(request, || {
+            let caller = self.caller(request)?;
+            self.published_view.view().readlink(caller, Ino(ino.0)).map_err(errno)
+        });
+        match target {
+            Ok(target) => reply.data(target.as_bytes()),
+            Err(errno) => reply.error(errno),
+        }
     }
 
     /// Rejects every ioctl with `ENOTTY`. Many programs check whether a file that they open is a

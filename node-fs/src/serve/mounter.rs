@@ -8,8 +8,8 @@
 //! The mounter starts when a task first needs a directory of its own, and has four jobs:
 //!
 //! - It mounts a task's directory in the task's mount namespace, on top of the node's mount. In the
-//!   root of the filesystem, this directory has the name `.keyhole.ID`, which only the mounter can
-//!   look up.
+//!   root of the filesystem, this directory has the name `.keyhole.ID`, which only the mounter and
+//!   the task can look up.
 //! - After a rotation, it renames the new file from a hidden name to that of the old file. The
 //!   kernel then knows the new file, and notifies inotify watchers. The renames are done before a
 //!   manager learns that the rotation has arrived. Without them,

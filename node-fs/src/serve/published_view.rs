@@ -250,7 +250,8 @@ impl PublishedView {
         kernel.mounter.rename(moves.cloned().collect());
     }
 
-    /// Whether the task has a directory of its own, mounted in a mount namespace of the task.
+    /// Whether the kernel knows the task's own directory: it is mounted, or the task has followed the
+    /// link to it.
     pub fn has_own_directory(&self, task: TaskId) -> bool {
         self.handles.is_held(self.view().task_dir_ino(task))
     }

@@ -32,6 +32,8 @@ pub enum InodeKind {
     /// A file, which holds one version of a secret.
     File,
     Directory,
+    /// The symbolic link to the caller's task directory.
+    Link,
 }
 
 /// The attributes of an inode that stat(2) returns.
@@ -39,7 +41,7 @@ pub enum InodeKind {
 pub struct Attr {
     pub ino: Ino,
     pub kind: InodeKind,
-    /// Size of the file in bytes; 0 for a directory.
+    /// Size of the file in bytes; otherwise 0.
     pub size: u64,
     /// Permission bits, at most 0777.
     pub mode: u16,
@@ -69,6 +71,11 @@ impl Attr {
     /// the kernel may cache them.
     pub(crate) const fn root(facts: &MountProperties) -> Self {
         Self { ttl: INFINITE_TTL, nlink: 1, ..Self::directory(Ino::ROOT, 0, facts.mounted) }
+    }
+
+    /// As with `/proc/self`, the size is not that of the target.
+    pub(crate) const fn link(ino: Ino, facts: &MountProperties) -> Self {
+        Self { ino, kind: InodeKind::Link, mode: 0o777, ..Self::root(facts) }
     }
 
     /// The attributes of a directory: mode 0755, owned by root:root. The kernel must not cache

@@ -14,7 +14,7 @@ use sha2::{Digest, Sha256};
 pub const GENERATION: u64 = 0;
 
 const HASH_BITS: u64 = (1 << 62) - 1;
-/// This bit is set in every computed number. So no computed number is 0 (no inode) or 1 (the root).
+/// This bit is set in every computed number. So none of them is 0 (no inode) or a constant of [`Ino`].
 const TAG: u64 = 1 << 62;
 
 /// A FUSE node id. It is also the inode number that stat(2) returns.
@@ -24,6 +24,10 @@ pub struct Ino(pub u64);
 impl Ino {
     /// The mount's root. All callers share this inode, although each sees different files in it.
     pub const ROOT: Self = Self(1);
+    /// The link `.keyhole-self` in the root. Its target depends on the caller.
+    pub(crate) const ROOT_LINK: Self = Self(2);
+    /// The link `.keyhole-self` in every task directory.
+    pub(crate) const TASK_LINK: Self = Self(3);
 }
 
 impl fmt::Display for Ino {

@@ -294,7 +294,7 @@ fn s41() {
 
 #[test]
 #[ignore = "needs root"]
-fn s42_there_are_no_links() {
+fn s42_files_and_directories_are_no_links() {
     in_both_views(s42);
 }
 

@@ -3,8 +3,8 @@
 
 use keyhole_node_fs::kernel::mountinfo;
 use keyhole_tests::{
-    EACCES, EKEYREVOKED, ENOENT, ESTALE, Fd, FileStat, Machine, Probe, ProbeRequest, ProbeResponse,
-    in_both_views, uses_task_directories, wait,
+    EACCES, EKEYREVOKED, ENOENT, ENOMEM, ESTALE, Fd, FileStat, Machine, Probe, ProbeRequest,
+    ProbeResponse, in_both_views, uses_task_directories, wait,
 };
 use libc::{
     IN_ALL_EVENTS, IN_CLOSE_WRITE, IN_CREATE, IN_DELETE, IN_DELETE_SELF, IN_MODIFY, IN_MOVE,
@@ -511,4 +511,39 @@ fn s73() {
     assert_eq!(task.text(machine.secret_path("pw")), Ok("hunter2".into()));
     let states = machine.node.ok(["task", "ls", "-f", "service=gone", "--format", "{{.State}}"]);
     assert_eq!(states, "Rejected\n");
+}
+
+#[test]
+#[ignore = "needs root"]
+fn s74_a_link_leads_each_task_to_its_own_directory() {
+    in_both_views(s74);
+}
+
+fn s74() {
+    let machine = Machine::start();
+    let task = machine.web("one");
+    machine.secret("other", "of api");
+    machine.service("api", &["source=other,target=pw"]);
+    let other = machine.task("api");
+    let outsider = machine.node.outsider();
+    let link = machine.node.path(".keyhole-self");
+    assert_eq!(task.text(link.join("pw")), Ok("one".into()));
+    assert_eq!(other.text(link.join("pw")), Ok("of api".into()));
+    assert_eq!(outsider.stat(&link), Err(ENOENT));
+    assert_eq!(task.names(&link), Ok(vec!["pw".into()]));
+    assert_eq!(task.names(machine.node.mount()), Ok(vec!["pw".into()]));
+
+    let watch = task.watch(&link, IN_MOVED_TO).unwrap();
+    let others_watch = other.watch(&link, IN_MOVED_TO).unwrap();
+    let id = machine.node.ok(["task", "ls", "--no-trunc", "-q", "-f", "service=web"]);
+    let directory = machine.node.path(&format!(".keyhole.{}", id.trim()));
+    assert_eq!(outsider.names(&directory), Err(ENOMEM));
+    assert_eq!(other.names(&directory), Err(if uses_task_directories() { ENOENT } else { ENOMEM }));
+    let passed = task.send_fd(task.open(&link, O_RDONLY).unwrap(), &other);
+    assert_eq!(other.openat(passed, ".keyhole-self/pw", O_RDONLY), Err(EACCES));
+
+    machine.rotate("pw", "two");
+    assert_eq!(task.events(watch, 5000), [(IN_MOVED_TO, "pw".into())]);
+    assert_eq!(task.text(link.join("pw")), Ok("two".into()));
+    assert_eq!(other.events(others_watch, 0), []);
 }

@@ -474,6 +474,7 @@ impl Machine {
             for (name, (ino, kind)) in listed {
                 match kind {
                     InodeKind::Directory => dirs.push((format!("{prefix}{name}/"), ino)),
+                    InodeKind::Link => panic!("the link is listed"),
                     InodeKind::File => {
                         assert!(found.insert(format!("{prefix}{name}"), ino).is_none())
                     }

@@ -4,7 +4,7 @@
 //! or if the node cannot determine its task.
 //!
 //! Invariant: a caller learns only the names of its own task. Only the answers about extended
-//! attributes allocate memory.
+//! attributes and links allocate memory.
 
 use std::time::Duration;
 
@@ -25,8 +25,11 @@ use crate::{
 pub const SET_DIR_NAME: &str = ".set";
 
 /// The prefix of names that are reserved for the node. Each task has a directory in the mount's
-/// root, named with this prefix and the task's id. Only the node's mounter can look these names up.
+/// root, named with this prefix and the task's id. Only that task and the node's mounter can look it up.
 pub const RESERVED_NAME_PREFIX: &str = ".keyhole.";
+
+/// The name of an unlisted link to the caller's task directory, in which inotify reports rotations.
+const SELF_LINK_NAME: &str = ".keyhole-self";
 
 /// The name of an empty directory in a volume without files. Docker tries to copy files into an empty
 /// volume, and would fail.
@@ -72,10 +75,16 @@ impl View {
         parent: Ino,
         name: &[u8],
     ) -> Result<LookupEntry, Denial> {
-        if parent == Ino::ROOT && name.starts_with(RESERVED_NAME_PREFIX.as_bytes()) {
-            return Err(Denial::Reserved);
+        if parent == Ino::ROOT
+            && let Some(id) = name.strip_prefix(RESERVED_NAME_PREFIX.as_bytes())
+        {
+            let task = caller.filter(|task| task.as_str().as_bytes() == id);
+            return task.and_then(|task| self.task_directory_entry(task)).ok_or(Denial::Reserved);
         }
         let caller = self.volume_of(parent).or(caller);
+        if name == SELF_LINK_NAME.as_bytes() {
+            return self.self_link(caller, parent).ok_or(Denial::NoEntry);
+        }
         if name == PLACEHOLDER.as_bytes()
             && let Some(attr) = self.placeholder(parent)
         {
@@ -112,10 +121,17 @@ impl View {
         let id = name
             .strip_prefix(RESERVED_NAME_PREFIX.as_bytes())
             .and_then(|id| std::str::from_utf8(id).ok());
-        let task = id.and_then(|id| id.parse().ok()).ok_or(Denial::NoEntry)?;
-        let attr = self.task_directory_attr(self.task_dir_ino(task)).ok_or(Denial::NoEntry)?;
-        // The name is not cached, so that everybody else who uses it gets an error each time.
-        Ok(LookupEntry { attr, name_ttl: Duration::ZERO })
+        let task = id.and_then(|id| id.parse().ok());
+        task.and_then(|task| self.task_directory_entry(task)).ok_or(Denial::NoEntry)
+    }
+
+    /// Answers READLINK. The kernel does not cache the answer.
+    pub fn readlink(&self, caller: Option<TaskId>, ino: Ino) -> Result<String, Denial> {
+        match (ino, caller) {
+            (Ino::ROOT_LINK, Some(task)) => Ok(format!("{RESERVED_NAME_PREFIX}{task}")),
+            (Ino::TASK_LINK, _) => Ok(".".to_owned()),
+            _ => Err(Denial::NoEntry),
+        }
     }
 
     /// The inode number of a task's own directory.
@@ -133,6 +149,9 @@ impl View {
         }
         if let Some((file, state)) = self.file(ino) {
             return Ok(file.attr(state));
+        }
+        if ino == Ino::ROOT_LINK || ino == Ino::TASK_LINK {
+            return Ok(Attr::link(ino, &self.facts));
         }
         if let Some(attr) = self.task_directory_attr(ino) {
             return Ok(attr);
@@ -217,7 +236,7 @@ impl View {
     ///
     /// The caller is checked at each call, because a descriptor can be passed to another task.
     /// Through the descriptor of a directory below the root, the other task sees only `.` and `..`.
-    /// The name `.set` is never listed.
+    /// The names `.set` and `.keyhole-self` are never listed.
     pub fn readdir(
         &self,
         caller: Option<TaskId>,
@@ -312,6 +331,23 @@ impl View {
         let is_empty = self.caller_tree(Some(task)).is_none_or(|tree| tree.files.is_empty());
         let ino = self.numbering.dir(ViewKind::TaskDirectory, &task, PLACEHOLDER);
         is_empty.then(|| Attr::directory(ino, 0, self.facts.mounted))
+    }
+
+    /// The link exists as soon as the task does, because systemd follows it before the files arrive.
+    fn self_link(&self, caller: Option<TaskId>, parent: Ino) -> Option<LookupEntry> {
+        let directory = self.task_directory_entry(caller?)?.attr.ino;
+        let (ino, name_ttl) = match parent {
+            Ino::ROOT => (Ino::ROOT_LINK, Duration::ZERO),
+            _ if parent == directory => (Ino::TASK_LINK, INFINITE_TTL),
+            _ => return None,
+        };
+        Some(LookupEntry { attr: Attr::link(ino, &self.facts), name_ttl })
+    }
+
+    fn task_directory_entry(&self, task: TaskId) -> Option<LookupEntry> {
+        let attr = self.task_directory_attr(self.task_dir_ino(task))?;
+        // The name is not cached, so that everybody else who uses it gets an error each time.
+        Some(LookupEntry { attr, name_ttl: Duration::ZERO })
     }
 
     /// The attributes of a task's own directory, if the inode is one. They are those of the mount's

@@ -381,8 +381,15 @@ impl Node {
     /// The directory of a task, as the mounter finds it. Only live tasks have one.
     fn directory(&self, task: TaskId) -> Option<Ino> {
         let name = format!("{RESERVED_NAME_PREFIX}{task}");
-        assert_eq!(self.view.lookup(Some(task), Ino::ROOT, name.as_bytes()), Err(Denial::Reserved));
         let found = self.view.lookup_for_mounter(Ino::ROOT, name.as_bytes());
+        for caller in self.view.tasks().map(Some).chain([Some(task), None]) {
+            let own = if caller == Some(task) { found.ok() } else { None };
+            let seen = self.view.lookup(caller, Ino::ROOT, name.as_bytes());
+            assert_eq!(seen, own.ok_or(Denial::Reserved));
+        }
+        let link = self.view.lookup(Some(task), Ino::ROOT, b".keyhole-self");
+        let target = link.and_then(|link| self.view.readlink(Some(task), link.attr.ino));
+        assert_eq!(target, found.map(|_| name));
         assert_eq!(
             found.is_ok(),
             self.view.current.directories.iter().any(|(_, owner)| *owner == task)
@@ -409,6 +416,7 @@ impl Node {
                 assert_eq!(self.view.attr(ino).unwrap().kind, kind);
                 let path = format!("{path}{name}");
                 match kind {
+                    InodeKind::Link => panic!("the link is listed"),
                     InodeKind::File => {
                         assert!(found.insert(path, ino).is_none());
                     }
