@@ -440,16 +440,22 @@ impl Filesystem for SecretsFilesystem {
         reply.error(Errno::ENOSYS);
     }
 
+    /// The mounter sets a file's time only to notify watchers, so nothing changes.
     fn setattr(
         &self,
-        _: &Request,
-        _: INodeNo,
+        request: &Request,
+        ino: INodeNo,
         _: SetAttr,
         _: Option<FileHandle>,
         _: bool,
         reply: ReplyAttr,
     ) {
-        reply.error(Errno::EROFS);
+        match self.published_view.view().attr(Ino(ino.0)) {
+            Ok(attr) if self.mounter.is_caller(request.pid()) => {
+                reply.attr(&attr.ttl, &attributes(&attr));
+            }
+            _ => reply.error(Errno::EROFS),
+        }
     }
 
     fn mknod(

@@ -90,6 +90,8 @@ enum Rename {
     NoFile(PathBuf),
     /// The name of an empty directory is removed.
     NoDirectory(PathBuf),
+    /// A new file keeps its name, and watchers are told that it was modified.
+    Touch(PathBuf),
 }
 
 /// The error message, or `None` on success.
@@ -143,12 +145,19 @@ impl Batch {
         self.moves.get(*self.by_name.get(&(directory, name.into()))?)
     }
 
+    /// Some watchers wait only for a modification. They get one in each directory, as in Kubernetes,
+    /// and only when all names have changed.
     fn renames(&self) -> Vec<Rename> {
-        self.moves.iter().enumerate().map(|(index, change)| self.rename(index, change)).collect()
+        let new_files = self.moves.iter().filter(|change| change.new.is_some());
+        let last_in_directory: BTreeMap<Ino, &NameMove> =
+            new_files.map(|change| (change.directory, change)).collect();
+        let touches = last_in_directory.into_values().map(|change| Rename::Touch(path_of(change)));
+        let renames = self.moves.iter().enumerate();
+        renames.map(|(index, change)| self.rename(index, change)).chain(touches).collect()
     }
 
     fn rename(&self, index: usize, change: &NameMove) -> Rename {
-        let to = Path::new(&directory_name(change.task)).join(&*change.path);
+        let to = path_of(change);
         match change.new {
             Some(_) => {
                 Rename::File { from: to.with_file_name(format!("{}{index}", self.hidden)), to }
@@ -157,6 +166,10 @@ impl Batch {
             None => Rename::NoFile(to),
         }
     }
+}
+
+fn path_of(change: &NameMove) -> PathBuf {
+    Path::new(&directory_name(change.task)).join(&*change.path)
 }
 
 /// The hidden name of a task's own directory in the root of the filesystem.

@@ -8,7 +8,7 @@ use keyhole_tests::{
 };
 use libc::{
     IN_ALL_EVENTS, IN_CLOSE_WRITE, IN_CREATE, IN_DELETE, IN_DELETE_SELF, IN_MODIFY, IN_MOVE,
-    IN_MOVED_TO, IN_OPEN, MAP_PRIVATE, MAP_SHARED, O_RDONLY, PROT_READ, PROT_WRITE,
+    IN_MOVED_FROM, IN_MOVED_TO, IN_OPEN, MAP_PRIVATE, MAP_SHARED, O_RDONLY, PROT_READ, PROT_WRITE,
 };
 use rustix::param::page_size;
 use rustix::process::Signal;
@@ -398,6 +398,12 @@ fn s70() {
         let dir = task.watch(machine.node.mount(), IN_MOVED_TO).unwrap();
         machine.rotate("pw", "not even looked at");
         assert_eq!(task.events(dir, 5000), [(IN_MOVED_TO, "pw".into())]);
+
+        machine.update("web", &["--wait", "--secret-add", "source=pw,target=copy"]);
+        let dir = task.watch(machine.node.mount(), IN_ALL_EVENTS).unwrap();
+        machine.rotate("pw", "two files at once");
+        let events: Vec<u32> = task.events(dir, 5000).into_iter().map(|(mask, _)| mask).collect();
+        assert_eq!(events, [IN_MOVED_FROM, IN_MOVED_TO, IN_MOVED_FROM, IN_MOVED_TO, IN_MODIFY]);
     }
     for (probe, value) in [(&task, "two"), (&elsewhere, "three")] {
         let dir = probe.watch(machine.node.mount(), IN_ALL_EVENTS).unwrap();
@@ -540,7 +546,7 @@ fn s74() {
     assert_eq!(outsider.names(&directory), Err(ENOMEM));
     assert_eq!(other.names(&directory), Err(if uses_task_directories() { ENOENT } else { ENOMEM }));
     let passed = task.send_fd(task.open(&link, O_RDONLY).unwrap(), &other);
-    assert_eq!(other.openat(passed, ".keyhole-self/pw", O_RDONLY), Err(EACCES));
+    assert_eq!(other.openat(passed, "pw", O_RDONLY), Err(EACCES));
 
     machine.rotate("pw", "two");
     assert_eq!(task.events(watch, 5000), [(IN_MOVED_TO, "pw".into())]);

@@ -14,7 +14,7 @@ use std::path::{Path, PathBuf};
 use std::time::{Duration, Instant};
 use std::{fs, io, iter};
 
-use rustix::fs::{AtFlags, CWD};
+use rustix::fs::{AtFlags, CWD, Timespec, Timestamps, UTIME_NOW, UTIME_OMIT};
 use rustix::io::Errno;
 use rustix::mount::{
     MountFlags, MountPropagationFlags, MoveMountFlags, OpenTreeFlags, UnmountFlags,
@@ -366,6 +366,15 @@ impl Process {
             Rename::File { from, to } => rustix::fs::renameat(root, from, root, to)?,
             Rename::NoFile(path) => remove(path, AtFlags::empty())?,
             Rename::NoDirectory(path) => remove(path, AtFlags::REMOVEDIR)?,
+            Rename::Touch(path) => {
+                // If both times were set, the event would be ATTRIB instead of MODIFY.
+                let time = |tv_nsec| Timespec { tv_sec: 0, tv_nsec };
+                let times = Timestamps {
+                    last_access: time(UTIME_OMIT),
+                    last_modification: time(UTIME_NOW),
+                };
+                rustix::fs::utimensat(root, path, &times, AtFlags::empty())?;
+            }
         }
         Ok(())
     }
