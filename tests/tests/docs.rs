@@ -187,6 +187,7 @@ pages! {
     apps_docker: "docs/apps/docker.md",
     apps_environment_variables: "docs/apps/environment-variables.md",
     apps_podman: "docs/apps/podman.md",
+    apps_rootless: "docs/apps/rootless.md",
     apps_swarm: "docs/apps/swarm.md",
     apps_systemd: "docs/apps/systemd.md",
     apps_window: "docs/apps/window.md",

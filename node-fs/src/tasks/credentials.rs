@@ -1,8 +1,8 @@
 //! The socket for systemd units: `LoadCredential=SERVICE:/run/keyhole/credentials.sock`.
 //!
 //! Before systemd starts a unit's program, it connects to this socket to read a credential. The
-//! connecting process is already in the unit's cgroup, so the node registers that cgroup as a task
-//! and then replies. If the files are late, the program waits for them. The reply itself holds no
+//! connecting process is already in the unit's cgroup or in a subgroup, so the node registers the
+//! unit's cgroup as a task and then replies. If the files are late, the program waits for them. The reply itself holds no
 //! secret, because a credential is a copy that would not follow a rotation.
 
 use std::io;
@@ -56,7 +56,7 @@ async fn handle_connection(
             .write_all(b"This socket is for LoadCredential= in systemd units.\n")
             .await;
     };
-    match tasks.add_unit(service.clone(), pid).await {
+    match tasks.add_unit(&service, &unit, pid).await {
         Ok(()) => connection.write_all(greeting.as_bytes()).await,
         Err(error) => {
             tracing::error!(

@@ -10,7 +10,7 @@ use std::time::Duration;
 
 use keyhole_domain::{Pod, SHORT_ID_LEN, ServiceName, TaskId};
 use keyhole_view::TaskRefusal;
-use keyhole_view::cgroup::{CgroupId, CgroupPath, Runtime, identify};
+use keyhole_view::cgroup::{self, CgroupId, CgroupPath};
 use rustix::process::{Pid, PidfdFlags};
 use tokio::task::JoinHandle;
 use tokio::time::{sleep, timeout};
@@ -105,10 +105,9 @@ pub enum CgroupSelector {
     Cgroup(PathBuf),
     /// The cgroup of the process with this id.
     Process(u32),
-    /// The cgroup of the systemd unit that this process prepares. So systemd itself says that the
-    /// unit's processes belong together, even if they start containers. Before systemd 255, the
-    /// process is a copy of systemd, and would count as one that starts the workloads of others.
-    Unit(u32),
+    /// The directory of a systemd unit's cgroup. systemd itself says that the unit's processes belong
+    /// together, even if they start containers or are a user's service manager.
+    Unit(PathBuf),
 }
 
 /// What happens if the files of a new task do not come in time.
@@ -182,7 +181,7 @@ impl TaskControl {
         let work = async move {
             let id = random_task_id()?;
             let unit = caller.and_then(|pid| tasks.root.process_cgroup(&pid.to_string()).ok());
-            let cgroup = match unit.filter(is_service) {
+            let cgroup = match unit.filter(CgroupPath::is_system_service) {
                 Some(unit) => tasks.cgroups.create_in(&unit, id.as_str())?,
                 None => tasks.cgroups.create(id.as_str())?,
             };
@@ -242,10 +241,15 @@ impl TaskControl {
         tokio::spawn(work).await.map_err(|_panicked| TaskError::Failed)?
     }
 
-    /// Registers a process's systemd unit as a task. Returns within a few seconds; if the files
-    /// have not arrived by then, the unit's processes wait for them. A unit that is already a task
-    /// of this service stays the same task.
-    pub async fn add_unit(self: &Arc<Self>, service: String, pid: u32) -> Result<(), TaskError> {
+    /// Registers the systemd unit that a process prepares as a task. Returns within a few seconds; if
+    /// the files have not arrived by then, the unit's processes wait for them. A unit that is already
+    /// a task of this service stays the same task.
+    pub async fn add_unit(
+        self: &Arc<Self>,
+        service: &str,
+        unit: &str,
+        pid: u32,
+    ) -> Result<(), TaskError> {
         let cgroup_path =
             self.root.process_cgroup(&pid.to_string()).map_err(|_| TaskError::NoProcess { pid })?;
         // When systemd 260 reloads a unit, it asks again from its own cgroup. The unit is a task
@@ -255,7 +259,21 @@ impl TaskControl {
         {
             return Ok(());
         }
-        let path = self.root.directory_of(&cgroup_path);
+        match self.add_unit_cgroup(service, &cgroup_path.of_unit(unit)).await {
+            // Release 0.6 registered the subgroup of each command. Such a task lasts until the unit stops.
+            Err(TaskError::Adopt(AdoptError::Refused(cgroup::AdoptError::HoldsTask {
+                ..
+            }))) => self.add_unit_cgroup(service, &cgroup_path).await,
+            added => added,
+        }
+    }
+
+    async fn add_unit_cgroup(
+        self: &Arc<Self>,
+        service: &str,
+        cgroup: &CgroupPath,
+    ) -> Result<(), TaskError> {
+        let path = self.root.directory_of(cgroup);
         // After a restart, the unit has a new cgroup with the path of the old one.
         let cgroup = self.root.id_of(&path)?;
         let tasks = self.updater.tasks();
@@ -272,8 +290,8 @@ impl TaskControl {
                 }
             }
             None => {
-                self.add_or_wait(service, CgroupSelector::Unit(pid), false, OnTimeout::StartAnyway)
-                    .await?;
+                let unit = CgroupSelector::Unit(path);
+                self.add_or_wait(service.to_owned(), unit, false, OnTimeout::StartAnyway).await?;
                 Ok(())
             }
         }
@@ -526,7 +544,7 @@ impl TaskControl {
             // A unit may be empty between two of its commands. systemd removes the cgroup at its
             // end.
             while end != CgroupEnd::Removed
-                && tasks.root.cgroup_of(&cgroup.path).is_ok_and(|path| is_service(&path))
+                && tasks.root.cgroup_of(&cgroup.path).is_ok_and(|path| path.is_system_service())
             {
                 end = tasks.watcher.wait_for_end(&cgroup.path, cgroup.id, Duration::ZERO).await;
             }
@@ -601,8 +619,8 @@ fn adopt(
 ) -> Result<(PathBuf, CgroupId), TaskError> {
     let adopt = |path: &Path| adopt_directory(root, tasks, path, selector, allow_delegated);
     let adopted = match selector {
-        CgroupSelector::Cgroup(path) => adopt(path)?,
-        CgroupSelector::Process(pid) | CgroupSelector::Unit(pid) => {
+        CgroupSelector::Cgroup(path) | CgroupSelector::Unit(path) => adopt(path)?,
+        CgroupSelector::Process(pid) => {
             // When a process exits, the kernel may give its id to another process. So check at the
             // end that the process still runs. If it does, the id has meant the same process all
             // the time.
@@ -652,13 +670,6 @@ fn adopt_directory(
         }
     };
     root.adopt(&directory, &inside, &runtimes, allow_delegated)
-}
-
-/// Whether a cgroup is that of a systemd service, and not one below it.
-fn is_service(cgroup: &CgroupPath) -> bool {
-    let unit = cgroup.as_str().rsplit('/').next();
-    let named = identify(cgroup);
-    matches!(named, Ok(Some(Runtime::Unit { name })) if name.ends_with(".service") && unit == Some(&name))
 }
 
 /// Accepts only a name or id of a service, so that no other text gets into lists and logs.

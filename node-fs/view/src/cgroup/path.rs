@@ -104,6 +104,26 @@ impl CgroupPath {
         ends.map(|end| &below_root[..end]).chain(["/"])
     }
 
+    /// The cgroup of a systemd unit, given that of one of its commands. With `DelegateSubgroup=`, and
+    /// for the control commands of a unit with `Delegate=`, systemd runs them one level below.
+    pub fn of_unit(&self, unit: &str) -> Self {
+        // systemd escapes a name that could collide with a file of the kernel, as in `_cpu.service`.
+        let is_unit = |path: &str| {
+            let name = path.rsplit('/').next().unwrap_or_default();
+            name.strip_prefix('_').unwrap_or(name) == unit
+        };
+        let found = self.ancestors().take(2).find(|path| is_unit(path));
+        found.map_or_else(|| self.clone(), |path| Self(path.to_owned()))
+    }
+
+    /// Whether this is the cgroup of a system service. Only root can create one, because systemd
+    /// delegates no slice.
+    pub fn is_system_service(&self) -> bool {
+        let mut below_slices = self.components().skip_while(|name| name.ends_with(".slice"));
+        below_slices.next().is_some_and(|name| name.ends_with(".service"))
+            && below_slices.next().is_none()
+    }
+
     /// Whether `other` is this cgroup or below it.
     pub fn contains(&self, other: &Self) -> bool {
         let rest = other.0.strip_prefix(self.0.trim_end_matches('/'));
@@ -180,6 +200,28 @@ mod tests {
         assert!(!path("/a/b").contains(&path("/a")));
         assert!(path("/").contains(&path("/a")) && path("/").is_ancestor_of(&path("/a")));
         assert!(path("/").contains(&path("/")));
+    }
+
+    #[test]
+    fn a_unit_is_the_cgroup_of_its_command_or_the_parent() {
+        for (command, unit, expected) in [
+            ("/system.slice/a.service", "a.service", "/system.slice/a.service"),
+            ("/system.slice/a.service/.control", "a.service", "/system.slice/a.service"),
+            ("/system.slice/_cpu.service/main", "cpu.service", "/system.slice/_cpu.service"),
+            ("/a.service/system.slice/a.service", "a.service", "/a.service/system.slice/a.service"),
+            ("/a.service/payload/other", "a.service", "/a.service/payload/other"),
+        ] {
+            assert_eq!(path(command).of_unit(unit), path(expected));
+        }
+    }
+
+    #[test]
+    fn a_user_cannot_make_a_cgroup_that_passes_for_a_system_service() {
+        let manager = "/user.slice/user-1000.slice/user@1000.service";
+        assert!(path(manager).is_system_service());
+        for below in ["web.service", "system.slice/web.service", "user@0.service"] {
+            assert!(!path(&format!("{manager}/{below}")).is_system_service(), "{below}");
+        }
     }
 
     #[test]
