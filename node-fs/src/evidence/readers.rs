@@ -96,7 +96,7 @@ impl ReaderTracker {
             Read { task, secret: file.value.secret, value: file.held_value(), shown, at: now() };
         let unknown = Process::UNKNOWN;
         let process = process.unwrap_or(&unknown);
-        self.opens.lock().record(&read, file.grant, &process.program, container);
+        self.opens.lock().record(&read, &file.target, &process.program, container);
         let mut readers = self.readers.lock();
         if readers.unjournaled().try_record_repeat(file.grant, &read, process) {
             return;

@@ -118,15 +118,19 @@ pub(crate) struct TaskTree {
     pub(crate) layouts: Layouts,
     /// The current `.set` directory of the task, or `None` if the task has no files.
     pub(crate) set: Option<Arc<FileSet>>,
+    /// When the task last got a version that it did not have. An edit of a grant brings none.
+    pub(crate) delivered: Timestamp,
 }
 
 impl TaskTree {
-    /// `prior` returns the existing file with a given inode number, if any.
+    /// `previous` is the task's present tree. `prior` returns the existing file with a given inode
+    /// number, if any.
     pub(crate) fn build<'a>(
         source: &AssignedTask,
         incarnation: u64,
         now: Timestamp,
         numbering: InodeNumbering,
+        previous: Option<&Self>,
         prior: impl Fn(Ino) -> Option<&'a ShownFile>,
     ) -> Result<Self, TaskRefusal> {
         if let Some(reason) = &source.rejected {
@@ -157,6 +161,13 @@ impl TaskTree {
             }
         }
 
+        let delivered = match previous {
+            Some(previous) if files.values().all(|file| previous.has_value_of(file)) => {
+                previous.delivered
+            }
+            Some(_) => now,
+            None => files.values().map(|file| file.shown).max().unwrap_or(now),
+        };
         let file_list: Vec<Arc<ShownFile>> = files.values().cloned().collect();
         let mut by_secret = file_list.clone();
         by_secret.sort_by_key(|file| file.value.secret);
@@ -176,7 +187,12 @@ impl TaskTree {
             by_secret,
             layouts,
             set,
+            delivered,
         })
+    }
+
+    fn has_value_of(&self, file: &ShownFile) -> bool {
+        self.files_of_secret(file.value.secret).any(|own| own.shown_value() == file.shown_value())
     }
 
     /// If true, the next view can reuse this tree.

@@ -248,6 +248,11 @@ impl View {
         tree.into_iter().flat_map(|tree| tree.files.values()).map(Arc::as_ref)
     }
 
+    /// When a task last got a version that it did not have. `None` if it sees nothing.
+    pub fn last_delivery(&self, task: TaskId) -> Option<Timestamp> {
+        self.current.trees.get(&task).map(|tree| tree.delivered)
+    }
+
     /// The current files in which a task sees one secret. Finding them takes logarithmic time.
     pub fn files_of_secret(
         &self,
@@ -352,7 +357,8 @@ impl View {
         let mut added = Vec::new();
         for source in to_build {
             let prior = |ino| self.file(ino).map(|(file, _)| file);
-            let tree = TaskTree::build(source, incarnation, now, self.numbering, prior);
+            let previous = self.current.trees.get(&source.id).map(Arc::as_ref);
+            let tree = TaskTree::build(source, incarnation, now, self.numbering, previous, prior);
             match tree.and_then(|tree| self.check_collisions(&current.index, tree)) {
                 Ok(tree) => {
                     current.add(Arc::clone(&tree));

@@ -3,7 +3,7 @@
 use std::collections::BTreeMap;
 use std::time::Duration;
 
-use keyhole_domain::{GrantId, SecretId, TaskId};
+use keyhole_domain::{GrantId, SecretId, Target, TaskId};
 use keyhole_proto::v1;
 use keyhole_view::readers::{Reopens, Rereads};
 use tokio::runtime::Handle;
@@ -20,23 +20,24 @@ pub(super) fn find(
     secret: SecretId,
     grant: GrantId,
 ) -> BTreeMap<TaskId, v1::Rereads> {
+    let view = updater.published_view().view().clone();
     let copy_reopens = |task: TaskId| {
+        let target = &view.files_of_secret(task, secret).find(|file| file.grant == grant)?.target;
         let opens = tracker.opens.lock();
         let reopens = opens.reopens(task, secret)?;
-        reopens.has_several(grant).then(|| (task, reopens.clone()))
+        reopens.has_several(target).then(|| (task, (target, reopens.clone())))
     };
-    let suspects: BTreeMap<TaskId, Reopens> =
+    let suspects: BTreeMap<TaskId, (&Target, Reopens)> =
         updater.tasks().values().filter_map(|task| copy_reopens(task.id)).collect();
     let gate = WindowGate::new(tracker.workload_names.cgroups.clone(), updater.clone());
     let reloads = Handle::current().block_on(gate.reload_ages(suspects.keys().copied().collect()));
 
-    let view = updater.published_view().view().clone();
-    let found = suspects.into_iter().filter_map(|(task, reopens)| {
-        let delivered = view.files(task).map(|file| file.shown).max();
+    let found = suspects.into_iter().filter_map(|(task, (target, reopens))| {
+        let delivered = view.last_delivery(task);
         let notified = tracker.reload_history.last(task).map(|reload| reload.at);
         let reloaded = reloads.get(&task).map(|age| now().saturating_sub(*age));
         let for_all = delivered.max(notified).max(reloaded)?;
-        let Rereads { program, age, delay } = reopens.rereads(grant, now(), |container| {
+        let Rereads { program, age, delay } = reopens.rereads(target, now(), |container| {
             Some(gate.run_start(task, container)?.max(for_all))
         })?;
         Some((task, v1::Rereads { program, age_millis: millis(age), delay_millis: millis(delay) }))

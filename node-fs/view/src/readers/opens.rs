@@ -3,7 +3,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use keyhole_domain::{GrantId, SecretId, TaskId, Timestamp};
+use keyhole_domain::{SecretId, Target, TaskId, Timestamp};
 
 use super::rereads::Reopens;
 use super::{HeldValue, Read};
@@ -34,7 +34,7 @@ struct Opens {
 
 impl RecentOpens {
     /// Records an open. `container` is the reader's cgroup, if the file is in a volume.
-    pub fn record(&mut self, read: &Read, grant: GrantId, program: &str, container: Option<&str>) {
+    pub fn record(&mut self, read: &Read, target: &Target, program: &str, container: Option<&str>) {
         let first = || Opens {
             value: read.value,
             first_at: read.at,
@@ -49,7 +49,7 @@ impl RecentOpens {
             *opens = Opens { first_at: opens.first_at, reopens, ..first() };
         }
         if read.at.0.saturating_sub(opens.first_at.0) >= BURST_NANOS {
-            opens.reopens.record(grant, read.at, program, container);
+            opens.reopens.record(target, read.at, program, container);
         }
         if read.at.0.saturating_sub(opens.burst_start.0) >= BURST_NANOS {
             opens.bursts = opens.bursts.saturating_add(1);
@@ -106,7 +106,7 @@ mod tests {
             let at = Timestamp(millis * 1_000_000);
             opens.record(
                 &Read { task: TaskId::MIN, secret: SecretId::MIN, value, shown: at, at },
-                GrantId(1),
+                &"key".parse().unwrap(),
                 "app",
                 None,
             );

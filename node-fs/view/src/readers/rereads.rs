@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use keyhole_domain::{GrantId, Timestamp};
+use keyhole_domain::{Target, Timestamp};
 
 /// Opens that are closer together count as one.
 const MIN_INTERVAL: Duration = Duration::from_secs(1);
@@ -18,7 +18,8 @@ pub struct Reopens(Vec<Reopen>);
 
 #[derive(Debug, Clone)]
 struct Reopen {
-    grant: GrantId,
+    /// Unlike the grant, this survives an edit of the owner or mode.
+    target: Target,
     at: Timestamp,
     program: String,
     container: Option<String>,
@@ -36,12 +37,12 @@ pub struct Rereads {
 impl Reopens {
     pub(super) fn record(
         &mut self,
-        grant: GrantId,
+        target: &Target,
         at: Timestamp,
         program: &str,
         container: Option<&str>,
     ) {
-        let last = self.0.iter().rfind(|open| open.grant == grant);
+        let last = self.0.iter().rfind(|open| open.target == *target);
         if last.is_some_and(|last| last.at <= at && at.since(last.at) < MIN_INTERVAL) {
             return;
         }
@@ -49,24 +50,25 @@ impl Reopens {
             self.0.remove(0);
         }
         let (program, container) = (program.to_owned(), container.map(str::to_owned));
-        self.0.push(Reopen { grant, at, program, container });
+        self.0.push(Reopen { target: target.clone(), at, program, container });
     }
 
-    pub fn has_several(&self, grant: GrantId) -> bool {
-        self.0.iter().filter(|open| open.grant == grant).count() >= MIN_REREADS
+    pub fn has_several(&self, target: &Target) -> bool {
+        self.0.iter().filter(|open| open.target == *target).count() >= MIN_REREADS
     }
 
     /// `last_opening` gets an open's container. It returns when a window would last have opened for
     /// it, or `None` if it is gone. Earlier opens may have had an earlier reload.
     pub fn rereads(
         &self,
-        grant: GrantId,
+        target: &Target,
         now: Timestamp,
         last_opening: impl Fn(Option<&str>) -> Option<Timestamp>,
     ) -> Option<Rereads> {
         let mut delays = Vec::new();
         let mut last = None;
-        for open in self.0.iter().filter(|open| open.grant == grant && now.since(open.at) < MAX_AGE)
+        for open in
+            self.0.iter().filter(|open| open.target == *target && now.since(open.at) < MAX_AGE)
         {
             if let Some(opening) = last_opening(open.container.as_deref())
                 && opening < open.at
@@ -90,16 +92,16 @@ mod tests {
         let at = Timestamp::from_secs;
         let mut opens = Reopens::default();
         for second in [10, 20, 30, 40, 40, 40] {
-            opens.record(GrantId(1), at(second), "app", None);
+            opens.record(&"key".parse().unwrap(), at(second), "app", None);
         }
-        let delay = |grant, reload: Option<u64>, now| {
-            let found = opens.rereads(GrantId(grant), at(now), |_| reload.map(at));
+        let delay = |target: &str, reload: Option<u64>, now| {
+            let found = opens.rereads(&target.parse().unwrap(), at(now), |_| reload.map(at));
             found.map(|found| found.delay.as_secs())
         };
-        assert_eq!(delay(1, Some(5), 50), Some(15));
-        assert_eq!(delay(1, Some(25), 50), None);
-        assert_eq!(delay(1, Some(5), 3625), None);
-        assert_eq!(delay(1, None, 50), None);
-        assert_eq!(delay(2, Some(5), 50), None);
+        assert_eq!(delay("key", Some(5), 50), Some(15));
+        assert_eq!(delay("key", Some(25), 50), None);
+        assert_eq!(delay("key", Some(5), 3625), None);
+        assert_eq!(delay("key", None, 50), None);
+        assert_eq!(delay("other", Some(5), 50), None);
     }
 }
