@@ -15,6 +15,7 @@ mod credential_users;
 mod delivery;
 mod expiries;
 mod fields;
+mod grant_edits;
 mod locked;
 mod managers;
 mod nodes;
@@ -36,7 +37,6 @@ mod store_keys;
 mod stores;
 mod tasks;
 mod templates;
-mod windows;
 mod write;
 
 use std::sync::Arc;

@@ -7,10 +7,10 @@
 pub mod apply;
 pub mod canary;
 pub mod file_loss;
+pub mod grant_edits;
 pub mod key_pairs;
 pub mod labels;
 pub mod level;
-pub mod new_windows;
 pub mod pinned_pairs;
 pub mod results;
 pub mod rollback;

@@ -5,6 +5,7 @@
 
 mod dead_mounts;
 mod open_files;
+mod openers;
 mod report;
 mod rereads;
 mod version_use;
@@ -87,6 +88,7 @@ impl ReaderTracker {
     pub fn record_open(
         &self,
         file: &ShownFile,
+        uid: u32,
         process: Option<&Process>,
         container: Option<&str>,
         updater: &UpdaterHandle,
@@ -96,7 +98,7 @@ impl ReaderTracker {
             Read { task, secret: file.value.secret, value: file.held_value(), shown, at: now() };
         let unknown = Process::UNKNOWN;
         let process = process.unwrap_or(&unknown);
-        self.opens.lock().record(&read, &file.target, &process.program, container);
+        self.opens.lock().record(&read, &file.target, uid, &process.program, container);
         let mut readers = self.readers.lock();
         if readers.unjournaled().try_record_repeat(file.grant, &read, process) {
             return;

@@ -88,7 +88,13 @@ impl ReadTracking {
             let file = opened.file;
             let process = callers.process_of(opened.tid);
             if opened.refused.is_none() {
-                readers.record_open(file, process.as_deref(), opened.container, &updater);
+                readers.record_open(
+                    file,
+                    opened.uid,
+                    process.as_deref(),
+                    opened.container,
+                    &updater,
+                );
             }
             if opened.refused == Some(Denial::WindowClosed) {
                 let is_audited = updater.published_view().windows().record_late_open(LateOpen {

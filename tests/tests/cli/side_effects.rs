@@ -1,6 +1,6 @@
 //! An edit changes what was meant, and says what else it does.
 
-use keyhole_tests::Cluster;
+use keyhole_tests::{Cluster, Machine};
 
 const OPTIONS: &str = "target=db/pw,uid=7,gid=8,mode=0400,version=1,reads=ignore-forks,window=1m";
 
@@ -140,4 +140,36 @@ fn a_pin_that_splits_a_key_pair_warns() {
     assert!(pin("2", "current").contains("only one of them is pinned"));
     assert!(pin("2", "1").contains("do not match"));
     assert_eq!(pin("1", "1") + &pin("current", "current"), "");
+}
+
+#[test]
+#[ignore = "needs root"]
+fn an_owner_or_mode_that_locks_a_reader_out_warns() {
+    let machine = Machine::start();
+    let pw = machine.secret_path("pw");
+    let root = machine.web("hunter2");
+    let dropped = machine.task("web");
+    let user = machine.task("web");
+    user.become_user(1000, 1001, &[1002]);
+    for task in [&root, &dropped, &user] {
+        task.slurp(&pw).unwrap();
+    }
+    dropped.become_user(2000, 2000, &[]);
+    for access in [
+        "uid=0,gid=0,mode=0400",
+        "uid=1000,gid=0,mode=0400",
+        "uid=0,gid=1001,mode=0440",
+        "uid=0,gid=1002,mode=0440",
+        "uid=0,gid=1003,mode=0440",
+    ] {
+        let grant = format!("source=pw,{access}");
+        let output =
+            machine.cluster.keyhole(["service", "update", "--wait", "--secret-add", &grant, "web"]);
+        assert_eq!(output.code, 0, "{output:?}");
+        let warning = format!("opens pw as uid 1000, so {access} locks it out");
+        match user.slurp(&pw) {
+            Ok(_) => assert!(!output.stderr.contains("locks it out"), "{output:?}"),
+            Err(_) => assert!(output.stderr.contains(&warning), "{output:?}"),
+        }
+    }
 }

@@ -7,12 +7,12 @@ use keyhole_domain::{SERVICE_FILE_LABEL, ServiceId};
 use keyhole_proto::v1;
 use keyhole_proto::v1::services_applied::{Fault, Item};
 use keyhole_state::Command;
-use keyhole_state::plan::new_windows::NewWindow;
+use keyhole_state::plan::grant_edits::GrantEdit;
 use tonic::Status;
 
 use super::fields::{FieldPlan, plan_field, with_fields};
 use super::services::service_args;
-use super::{non_empty, preview, windows};
+use super::{grant_edits, non_empty, preview};
 use crate::authz::{Authorized, act};
 use crate::codec::revision_out;
 use crate::manager::{Manager, entropy};
@@ -46,11 +46,11 @@ pub(super) async fn apply(
     let is_done = request.dry_run || changes.is_empty();
     let command = Command::ApplyServices { changes };
     manager.check_batch(by, vec![command.clone()])?;
-    let is_forced = |window: &NewWindow| {
-        let service = request.services.iter().find(|found| found.name == window.service.as_str());
-        service.is_some_and(|service| windows::is_forced_by(&service.grants, window))
+    let is_forced = |edit: &GrantEdit| {
+        let service = request.services.iter().find(|found| found.name == edit.service.as_str());
+        service.is_some_and(|service| grant_edits::is_forced_by(&service.grants, edit))
     };
-    let mut warnings = windows::check(manager, by, &command, is_forced).await?;
+    let mut warnings = grant_edits::check(manager, by, &command, is_forced).await?;
     let losses = preview::file_loss(manager, by, [&command], request.ask && !is_done)?;
     warnings.extend(preview::split_pairs(manager, by, &command, request.ask && !is_done)?);
     let condition = if request.dry_run { "without --dry-run, " } else { "" };

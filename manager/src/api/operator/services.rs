@@ -5,7 +5,7 @@
 
 use std::collections::BTreeSet;
 
-use keyhole_domain::{ServiceId, ServiceName, Version};
+use keyhole_domain::{FileMode, ServiceId, ServiceName, Version};
 use keyhole_proto::v1;
 use keyhole_rollout::PROGRESS_TIMEOUT;
 use keyhole_state::plan::PlanError;
@@ -19,7 +19,7 @@ use keyhole_wire::records::{update_config, update_config_record};
 use tonic::Status;
 
 use super::fields::with_fields;
-use super::{non_empty, preview, to_status, windows};
+use super::{grant_edits, non_empty, preview, to_status};
 use crate::authz::{Authorized, AuthorizedCaller, AuthorizedOperator, act};
 use crate::clock;
 use crate::codec::revision_out;
@@ -74,10 +74,11 @@ pub(super) async fn update(
             Reply::Ok(((id, warnings), command))
         };
         let mut warnings = Vec::new();
-        if secret_add.iter().any(|grant| grant.window() > 0) {
+        let open_mode = u32::from(FileMode::DEFAULT.bits());
+        if secret_add.iter().any(|grant| grant.window() > 0 || grant.mode != open_mode) {
             let (_, command) = plan()?;
-            let is_forced = |window: &_| windows::is_forced_by(&secret_add, window);
-            warnings = windows::check(manager, by, &command, is_forced).await?;
+            let is_forced = |edit: &_| grant_edits::is_forced_by(&secret_add, edit);
+            warnings = grant_edits::check(manager, by, &command, is_forced).await?;
         }
         let ((id, losses), applied) = manager.propose_from_state(by, plan).await?;
         warnings.extend(losses);
@@ -100,7 +101,7 @@ pub(super) async fn rollback(
 ) -> Reply<v1::ServiceChanged> {
     let (id, _) = find(manager, by, &request.object)?;
     let command = Command::RollbackService { id };
-    let mut warnings = windows::check(manager, by, &command, |_| request.force_window).await?;
+    let mut warnings = grant_edits::check(manager, by, &command, |_| request.force_window).await?;
     warnings.extend(preview::file_loss(manager, by, [&command], request.ask)?);
     let applied = manager.propose(by, command).await?;
     Ok(add_warnings((service_changed(manager, by, &applied, id)?, warnings)))

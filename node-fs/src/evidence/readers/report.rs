@@ -15,7 +15,7 @@ use prost::Message;
 
 use super::dead_mounts::has_dead_file;
 use super::open_files::{self, FileReferences};
-use super::{ReaderTracker, rereads};
+use super::{ReaderTracker, openers, rereads};
 use crate::evidence::members::{MemberSearch, TaskMembers};
 use crate::kernel::clock::now;
 use crate::kernel::mountinfo;
@@ -81,8 +81,9 @@ impl ReaderTracker {
 
         let mut answer =
             v1::ReadsAnswer { question: request.number, complete: true, ..Default::default() };
-        let mut rereads = match secret.zip(request.rereads_of) {
-            Some((secret, grant)) => rereads::find(self, updater, secret, GrantId(grant)),
+        let edited = secret.zip(request.rereads_of.map(GrantId));
+        let mut rereads = match edited {
+            Some((secret, grant)) => rereads::find(self, updater, secret, grant),
             None => BTreeMap::new(),
         };
         let mut bytes = 0;
@@ -92,6 +93,9 @@ impl ReaderTracker {
                     reads.has_window = windows.has_window(task.id);
                     reads.rereads = rereads.remove(&task.id);
                     reads.set_trial(self.exits.crash_watch(task.id));
+                }
+                if let Some((secret, grant)) = edited {
+                    reads.openers = openers::find(self, &view, builder.search, task, secret, grant);
                 }
                 bytes += reads.encoded_len();
                 if bytes > MAX_ANSWER_BYTES {

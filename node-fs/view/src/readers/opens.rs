@@ -15,6 +15,7 @@ const BURST_NANOS: u64 = 1_000_000_000;
 const MIN_REPEATED_BURSTS: u32 = 5;
 /// A container that restarts in a loop gets a new cgroup each time.
 const MAX_CONTAINERS: usize = 16;
+const MAX_USERS: usize = 8;
 
 /// The opens of all tasks on a node.
 #[derive(Debug, Default)]
@@ -30,11 +31,20 @@ struct Opens {
     containers: BTreeSet<String>,
     /// Of any version, without the first burst.
     reopens: Reopens,
+    /// The uids that have opened any version, with the file.
+    users: Vec<(Target, u32)>,
 }
 
 impl RecentOpens {
     /// Records an open. `container` is the reader's cgroup, if the file is in a volume.
-    pub fn record(&mut self, read: &Read, target: &Target, program: &str, container: Option<&str>) {
+    pub fn record(
+        &mut self,
+        read: &Read,
+        target: &Target,
+        uid: u32,
+        program: &str,
+        container: Option<&str>,
+    ) {
         let first = || Opens {
             value: read.value,
             first_at: read.at,
@@ -42,11 +52,18 @@ impl RecentOpens {
             burst_start: read.at,
             containers: BTreeSet::new(),
             reopens: Reopens::default(),
+            users: Vec::new(),
         };
         let opens = self.0.entry((read.task, read.secret)).or_insert_with(first);
         if opens.value != read.value {
             let reopens = std::mem::take(&mut opens.reopens);
-            *opens = Opens { first_at: opens.first_at, reopens, ..first() };
+            let users = std::mem::take(&mut opens.users);
+            *opens = Opens { first_at: opens.first_at, reopens, users, ..first() };
+        }
+        let is_known = opens.users.iter().any(|(file, user)| (file, *user) == (target, uid));
+        if !is_known && opens.users.len() < MAX_USERS {
+            opens.users.reserve_exact(1);
+            opens.users.push((target.clone(), uid));
         }
         if read.at.0.saturating_sub(opens.first_at.0) >= BURST_NANOS {
             opens.reopens.record(target, read.at, program, container);
@@ -69,6 +86,12 @@ impl RecentOpens {
 
     pub fn reopens(&self, task: TaskId, secret: SecretId) -> Option<&Reopens> {
         self.0.get(&(task, secret)).map(|opens| &opens.reopens)
+    }
+
+    /// The uids with which the task has opened a file.
+    pub fn users(&self, task: TaskId, secret: SecretId, target: &Target) -> BTreeSet<u32> {
+        let users = self.0.get(&(task, secret)).into_iter().flat_map(|opens| &opens.users);
+        users.filter(|(file, _)| file == target).map(|(_, uid)| *uid).collect()
     }
 
     /// Whether the task keeps reopening the same version.
@@ -107,6 +130,7 @@ mod tests {
             opens.record(
                 &Read { task: TaskId::MIN, secret: SecretId::MIN, value, shown: at, at },
                 &"key".parse().unwrap(),
+                0,
                 "app",
                 None,
             );

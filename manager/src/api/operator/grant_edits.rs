@@ -1,11 +1,11 @@
-//! Asks the nodes whether new windows would cut programs off.
+//! Asks the nodes whether edits of grants would cut programs off.
 
 use std::time::Duration;
 
 use keyhole_domain::NodeId;
 use keyhole_proto::v1;
 use keyhole_state::Command;
-use keyhole_state::plan::new_windows::{NewWindow, Rereads, new_windows};
+use keyhole_state::plan::grant_edits::{GrantEdit, Opener, Rereads, restricting_edits};
 use tonic::Status;
 
 use super::to_status;
@@ -16,12 +16,12 @@ use crate::node_reports::poll_nodes;
 /// A busy node may miss a poll, because it has to ask systemd.
 const MAX_POLLS: usize = 4;
 
-/// Returns the warnings. It polls only for windows that are new and not forced.
+/// Returns the warnings. `is_forced` says whether the window of an edit needs no check.
 pub(super) async fn check(
     manager: &Manager,
     by: &AuthorizedOperator,
     command: &Command,
-    is_forced: impl Fn(&NewWindow) -> bool,
+    is_forced: impl Fn(&GrantEdit) -> bool,
 ) -> Result<Vec<String>, Status> {
     let way_out = match command {
         Command::RollbackService { .. } => "add --force",
@@ -30,51 +30,62 @@ pub(super) async fn check(
         }
     };
     let mut warnings = Vec::new();
-    for window in manager.view(by, |state| new_windows(state, command)) {
-        if !is_forced(&window) {
-            warnings.extend(check_one(manager, by, &window, way_out).await?);
+    for edit in manager.view(by, |state| restricting_edits(state, command)) {
+        let checks_window = edit.shortens_window() && !is_forced(&edit);
+        if checks_window || edit.restricts_readers() {
+            warnings.extend(check_one(manager, by, &edit, checks_window.then_some(way_out)).await?);
         }
     }
     Ok(warnings)
 }
 
-pub(super) fn is_forced_by(grants: &[v1::GrantInput], window: &NewWindow) -> bool {
-    grants.iter().any(|grant| grant.force_window && grant.target == window.grant.target.as_str())
+pub(super) fn is_forced_by(grants: &[v1::GrantInput], edit: &GrantEdit) -> bool {
+    grants.iter().any(|grant| grant.force_window && grant.target == edit.grant.target.as_str())
 }
 
+/// Without `way_out`, it does not check the window.
 async fn check_one(
     manager: &Manager,
     by: &AuthorizedOperator,
-    window: &NewWindow,
-    way_out: &str,
+    edit: &GrantEdit,
+    way_out: Option<&str>,
 ) -> Result<Option<String>, Status> {
     let hostname = |node: NodeId| {
         let known = manager.view(by, |state| Some(state.nodes().get(&node)?.hostname.clone()));
         known.unwrap_or_else(|| node.to_string())
     };
     let question = v1::ReadsQuestion {
-        secret: window.grant.secret.to_string(),
-        rereads_of: Some(window.grant.id.0),
+        secret: edit.grant.secret.to_string(),
+        rereads_of: Some(edit.grant.id.0),
         ..Default::default()
     };
-    let mut silent = window.nodes.clone();
+    let mut silent = edit.nodes.clone();
+    let mut lockout = None;
     let mut warning = None;
     for _ in 0..MAX_POLLS {
         for (node, answer) in poll_nodes(manager, question.clone(), &silent).await.iter() {
             silent.remove(&node);
+            let hostname = &hostname(node);
+            for v1::Opener { program, uid, groups } in
+                answer.reads.iter().flat_map(|reads| &reads.openers)
+            {
+                let opener = Opener { hostname, program, uid: *uid, groups };
+                lockout = lockout.or_else(|| edit.check_opener(&opener));
+            }
+            let Some(way_out) = way_out else { continue };
             for found in answer.reads.iter().flat_map(|reads| &reads.rereads) {
                 let rereads = Rereads {
-                    hostname: &hostname(node),
+                    hostname,
                     program: &found.program,
                     delay: Duration::from_millis(found.delay_millis),
                     age: Duration::from_millis(found.age_millis),
                 };
-                warning = window.check(&rereads, way_out).map_err(to_status)?.or(warning);
+                warning = edit.check_window(&rereads, way_out).map_err(to_status)?.or(warning);
             }
         }
         if silent.is_empty() {
             break;
         }
     }
-    Ok(warning.or_else(|| Some(window.unanswered_warning(&hostname(*silent.first()?)))))
+    Ok(lockout.or(warning).or_else(|| Some(edit.unanswered_warning(&hostname(*silent.first()?)))))
 }
