@@ -86,6 +86,7 @@ impl DevArgs {
     /// Runs until the task exits or a signal arrives.
     pub(crate) fn run(self, global: &GlobalOptions, console: &mut Console) -> Result<(), Failure> {
         requirements::check().map_err(Failure::new)?;
+        requirements::check_privileges(Path::new("")).map_err(Failure::new)?;
         // Single-threaded, because the children's parent-death signal fires as soon as the thread
         // that spawned them exits.
         let runtime = tokio::runtime::Builder::new_current_thread()

@@ -173,6 +173,12 @@ impl RunArgs {
         if rustix::process::geteuid().is_root() || std::env::var_os("INVOCATION_ID").is_none() {
             return failure;
         }
+        // Only a user's service manager sets this one, and it cannot load the credential.
+        if std::env::var_os("MANAGERPID").is_some() {
+            let remedy = "a user's unit reads /run/secrets without 'keyhole run', once root has \
+                          given the user a service; see docs/apps/rootless.md";
+            return failure.with_details([remedy.to_owned()]);
+        }
         failure.with_details([format!(
             "in a unit with User=, add: LoadCredential={}:/run/keyhole/credentials.sock",
             self.service

@@ -11,7 +11,7 @@ use std::time::{Duration, Instant};
 use keyhole_node_fs::serve::requirements::check_namespaces;
 use keyhole_tests::{
     Cluster, Daemon, Machine, TestEnv, cgroup_root, free_address, keyhole_binary, move_clock,
-    plain_command,
+    plain_command, run,
 };
 use rustix::process::Signal;
 
@@ -283,6 +283,20 @@ fn reports_missing_cgroup_v2() {
     let hide = format!("umount -l {} && exec \"$@\"", cgroup_root().display());
     let command = node(&test_env, &["unshare", "-m", "sh", "-c", &hide, "sh"]);
     assert_mentions(&startup_error(&test_env, command), &["cgroup v2", "mount"]);
+}
+
+#[test]
+#[ignore = "needs root"]
+fn dev_reports_read_only_cgroups() {
+    let protect = format!("mount -o remount,bind,ro {} && exec \"$@\"", cgroup_root().display());
+    let mut command = Command::new("unshare");
+    command
+        .args(["-m", "sh", "-c", &protect, "sh"])
+        .arg(keyhole_binary())
+        .args(["dev", "--", "true"]);
+    let output = run(command, b"");
+    assert_eq!(output.code, 125);
+    assert_mentions(&output.stderr, &["cannot create cgroups", "--privileged"]);
 }
 
 /// Such a node would start, but no task would see a secret.

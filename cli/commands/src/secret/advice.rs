@@ -42,7 +42,11 @@ pub(super) fn lines(secret: &v1::SecretDelivery, rollouts: &[v1::RolloutInfo]) -
         .tasks
         .iter()
         .filter(|task| task.connected && outdated(task).next().is_some())
-        .find_map(|task| Some((task, task.reads.as_ref()?)))
+        .filter_map(|task| Some((task, task.reads.as_ref()?)))
+        // A single mounted file is an exception, whose advice would not suit the other tasks.
+        .min_by_key(|(task, _)| {
+            outdated(task).any(|holder| hold_kind_from_proto(holder) == HoldKind::Mount)
+        })
     else {
         return Vec::new();
     };
@@ -67,8 +71,8 @@ pub(super) fn lines(secret: &v1::SecretDelivery, rollouts: &[v1::RolloutInfo]) -
     }
 
     let holds = |kind| outdated(task).any(|holder| hold_kind_from_proto(holder) == kind);
-    let needs_restart =
-        task.is_revoked || holds(HoldKind::InitContainer) || holds(HoldKind::Variable);
+    let is_fixed_at_start = holds(HoldKind::Variable) || holds(HoldKind::Mount);
+    let needs_restart = task.is_revoked || holds(HoldKind::InitContainer) || is_fixed_at_start;
     let is_resolved_by = |pattern: ReadPattern| {
         outdated(task).all(|holder| !pattern.counts(hold_kind_from_proto(holder)))
     };
@@ -107,8 +111,7 @@ pub(super) fn lines(secret: &v1::SecretDelivery, rollouts: &[v1::RolloutInfo]) -
         lines.push("  first:   a reload has not helped, so check its log for errors".to_owned());
         lines.push(format!("  then:    {}", immediate_action(task, reads, true)));
     }
-    let needs_restarts =
-        holds(HoldKind::Variable) || (was_reloaded && can_restart && !is_only_in_children);
+    let needs_restarts = is_fixed_at_start || (was_reloaded && can_restart && !is_only_in_children);
     if needs_restarts && !task.is_revoked {
         lines.push(format!("  always:  keyhole service update --on-rotate restart {service}"));
     }
@@ -250,6 +253,14 @@ mod tests {
         let lines = lines(&v1::SecretDelivery { tasks: vec![task], ..Default::default() }, &[]);
         assert!(lines[1].contains("can start without this secret"), "{lines:?}");
         assert!(lines[2].contains("systemctl restart web"), "{lines:?}");
+    }
+
+    #[test]
+    fn a_file_that_is_bound_to_another_path_needs_a_restart() {
+        let holders = vec![v1::Holder { kind: v1::HoldKind::Mount.into(), ..Default::default() }];
+        let text =
+            advice(v1::SecretReads { container: "web".into(), holders, ..Default::default() });
+        assert!(text.contains("--on-rotate restart") && !text.contains("reload"), "{text}");
     }
 
     #[test]
