@@ -20,6 +20,7 @@ LoadCredential=web:/run/keyhole/credentials.sock
 ExecStartPre=/bin/true
 ExecStartPre=/bin/sleep 0.2
 ExecStart=/bin/cat /run/secrets/pw
+ExecStop=+keyhole run --service web -- cat /run/secrets/pw
 StandardOutput=append:/tmp/test/commands
 ";
 const UNKNOWN: &str = "[Service]
@@ -296,6 +297,7 @@ fn a_unit_has_its_secrets_before_its_program_starts() {
     assert!(text.starts_with("one"), "{text}");
     assert!(text.contains("0::/system.slice/run.service/keyhole-"), "it stays in the unit: {text}");
     systemd.ok("systemctl stop run commands");
+    assert_eq!(written("commands").unwrap(), "oneone");
     wait::until("the tasks to end with their units", || match systemd.ok("keyhole task ls -q") {
         none if none.is_empty() => Ok(()),
         _ => Err(systemd.ok("keyhole task ls")),
