@@ -56,7 +56,12 @@ pub struct Systemd {
 impl Systemd {
     /// Boots a new machine, and installs Keyhole's package and these units.
     pub fn boot(test_env: &TestEnv, units: &[(&str, &str)]) -> Self {
-        let machine = Self::start(test_env, None, &debian_root());
+        Self::boot_from(test_env, &debian_root(), units)
+    }
+
+    /// As [`Self::boot`], with the distribution whose files are in `root`.
+    pub fn boot_from(test_env: &TestEnv, root: &Path, units: &[(&str, &str)]) -> Self {
+        let machine = Self::start(test_env, None, root);
         machine.install(units);
         machine
     }

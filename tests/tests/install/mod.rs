@@ -3,4 +3,5 @@
 mod demo;
 mod newcomer;
 mod packages;
+mod readers;
 mod setup;
