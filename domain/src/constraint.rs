@@ -156,6 +156,18 @@ impl Constraint {
         Some(Self { value: values.join(","), ..self.clone() })
     }
 
+    /// As [`Self::replacing`], for a node that gets nothing through its host name. A list of names cannot
+    /// take its id, and gets its name.
+    pub fn replacing_with_id(&self, old: &NodeFacts<'_>, new: &NodeFacts<'_>) -> Option<Self> {
+        let requires_old_name = self.comparison != Comparison::Unequal
+            && self.hostname().is_some_and(|name| name.eq_ignore_ascii_case(old.hostname));
+        if !requires_old_name {
+            return self.replacing(old, new);
+        }
+        let value = new.id.to_string();
+        Some(Self { attribute: Attribute::Id, comparison: Comparison::Equal, value })
+    }
+
     /// The host name in this constraint, if it compares one.
     pub fn hostname(&self) -> Option<&str> {
         (self.attribute == Attribute::Hostname).then_some(&self.value)

@@ -2,7 +2,7 @@
 //! takes a whole group through that, with cloud-init and a database.
 
 use keyhole_tests::manual::Machines;
-use keyhole_tests::{Cluster, NodeOptions, wait};
+use keyhole_tests::{Cluster, Node, NodeOptions, wait};
 use rustix::process::Signal;
 
 /// Runs lines of the form `HOST# COMMAND`, with the functions of the manual's scenes.
@@ -17,6 +17,21 @@ fn run(script: &str) {
 
 fn named(hostname: &str) -> NodeOptions {
     NodeOptions { args: vec!["--hostname".into(), hostname.into()], ..Default::default() }
+}
+
+/// `terms` are the options of the token.
+fn join_with_terms(cluster: &Cluster, hostname: &str, terms: &str) -> Node {
+    let token = cluster.ok(format!("cluster join-token -q node {terms}").split(' '));
+    let file = cluster.test_env().dir().join("token").display().to_string();
+    std::fs::write(&file, token).unwrap();
+    let mut options = named(hostname);
+    options.args.extend([
+        "--join".into(),
+        cluster.address().to_string(),
+        "--token-file".into(),
+        file,
+    ]);
+    cluster.node_with(options)
 }
 
 fn wait_for_status(cluster: &Cluster, text: &str) {
@@ -100,4 +115,35 @@ fn useless_terms_are_refused() {
         let error = cluster.refused(format!("cluster join-token {options}").split(' '));
         assert!(error.contains(said), "{error}");
     }
+}
+
+#[test]
+#[ignore = "needs root"]
+fn a_node_with_a_labelled_token_replaces_one_that_was_admitted_by_its_name() {
+    let cluster = Cluster::start();
+    let mut old = cluster.node_with(named("old"));
+    cluster.ok_with(["secret", "create", "pw", "-"], b"v");
+    for (service, constraints) in [
+        ("named", "--constraint=node.hostname==old"),
+        ("listed", "--constraint=node.hostname in old,other"),
+        ("quoted", "--constraint=node.hostname in old,it's;--constraint=node.labels.role==app"),
+    ] {
+        cluster.ok(["service", "create", service, "--secret=pw"]
+            .into_iter()
+            .chain(constraints.split(';')));
+    }
+    let _task = old.task("named");
+    old.stop(Signal::KILL);
+    let new = join_with_terms(&cluster, "new", "--label role=app");
+    wait_for_status(&cluster, "node_away");
+
+    let replaced = cluster.keyhole("node replace --update-constraints old new".split(' '));
+    assert_eq!(replaced.code, 0, "{replaced:?}");
+    for service in ["named", "quoted"] {
+        assert_eq!(new.task(service).text(new.path("pw")).as_deref(), Ok("v"));
+    }
+    let warnings = Vec::from_iter(replaced.stderr.lines().filter(|line| line.contains("warning")));
+    assert!(warnings.iter().all(|line| line.contains("service listed")), "{warnings:?}");
+    // The second warning is that of the update.
+    assert!(warnings.len() == 2 && warnings[0].contains("gets nothing"), "{warnings:?}");
 }

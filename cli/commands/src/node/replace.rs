@@ -5,7 +5,9 @@ use std::collections::BTreeSet;
 use clap::Args;
 use keyhole_client::manager::{ManagerClient, failure_about, object_request};
 use keyhole_client::options::global::GlobalOptions;
-use keyhole_domain::{Constraint, DOCKER_RECORD_LABEL, Labels, NodeFacts, PROJECT_LABEL};
+use keyhole_domain::{
+    Constraint, DOCKER_RECORD_LABEL, Labels, NEWEST_LEVEL, NodeFacts, PROJECT_LABEL, shell_quote,
+};
 use keyhole_proto::v1;
 use keyhole_terminal::console::Console;
 use keyhole_terminal::failure::Failure;
@@ -80,30 +82,45 @@ impl NodeReplaceArgs {
         console: &mut Console,
     ) -> Result<(), Failure> {
         let no_labels = Labels::default();
-        let (old, new) = (facts(old, &no_labels)?, facts(new, &no_labels)?);
+        let old_facts = facts(old, &no_labels)?;
+        let new_facts = facts(new, &no_labels)?;
         let mut projects = BTreeSet::new();
         for service in manager.api.list_services(v1::ListRequest {}).await?.into_inner().services {
-            let (name, spec) = (service.name, service.spec.unwrap_or_default());
-            for before in &spec.constraints {
-                let parsed = before.parse::<Constraint>().map_err(Failure::new)?;
-                let Some(after) = parsed.replacing(&old, &new) else { continue };
-                if let Some(project) = managing_project(&spec, before) {
-                    projects.insert(project.clone());
-                } else if self.update_constraints {
-                    let request = v1::UpdateServiceRequest {
-                        service: service.id.clone(),
-                        constraint_rm: vec![before.clone()],
-                        constraint_add: vec![after.to_string()],
-                        ..Default::default()
-                    };
-                    manager.api.update_service(request).await.map_err(failure_about(&name))?;
-                    console.note(&format!("Service {name} now has the constraint {after}."));
+            let spec = service.spec.clone().unwrap_or_default();
+            let constraints = spec.constraints.iter().map(|text| text.parse());
+            let constraints: Vec<Constraint> =
+                constraints.collect::<Result<_, _>>().map_err(Failure::new)?;
+            let needs_id = needs_id(old, new, &constraints);
+            for before in &constraints {
+                let admits_old = before.admits(&old_facts, NEWEST_LEVEL);
+                let after = if needs_id {
+                    before.replacing_with_id(&old_facts, &new_facts)
                 } else {
+                    before.replacing(&old_facts, &new_facts)
+                };
+                let kept = after.as_ref().unwrap_or(before);
+                if needs_id && admits_old && kept.is_list() && kept.hostname().is_some() {
                     console.warn(&format!(
-                        "service {name} still has a constraint on the old node: keyhole service \
-                         update --constraint-rm '{before}' --constraint-add '{after}' {name}"
+                        "service {} gets nothing on the new node, which no host name admits; \
+                         replace its constraint {} with one on a label or on the id {}",
+                        service.name,
+                        shell_quote(&kept.to_string()),
+                        new.id
                     ));
                 }
+                let Some(after) = after else { continue };
+                if let Some(project) = managing_project(&spec, &before.to_string()) {
+                    projects.insert(project.clone());
+                    continue;
+                }
+                let request = v1::UpdateServiceRequest {
+                    service: service.id.clone(),
+                    constraint_rm: vec![before.to_string()],
+                    constraint_add: vec![after.to_string()],
+                    is_loss_expected: admits_old,
+                    ..Default::default()
+                };
+                self.update_or_advise(manager, &service.name, request, console).await?;
             }
         }
         for project in projects {
@@ -114,6 +131,38 @@ impl NodeReplaceArgs {
         }
         Ok(())
     }
+
+    async fn update_or_advise(
+        &self,
+        manager: &mut ManagerClient,
+        name: &str,
+        request: v1::UpdateServiceRequest,
+        console: &mut Console,
+    ) -> Result<(), Failure> {
+        let before = request.constraint_rm.concat();
+        let after = request.constraint_add.concat();
+        if !self.update_constraints {
+            console.warn(&format!(
+                "service {name} still has a constraint on the old node: keyhole service update \
+                 --constraint-rm {} --constraint-add {} {name}",
+                shell_quote(&before),
+                shell_quote(&after)
+            ));
+            return Ok(());
+        }
+        let changed = manager.api.update_service(request).await.map_err(failure_about(name))?;
+        console.note(&format!("Service {name} now has the constraint {after}."));
+        changed.get_ref().warnings.iter().for_each(|warning| console.warn(warning));
+        Ok(())
+    }
+}
+
+/// Whether the new node's host name would not admit it to a service with these constraints.
+fn needs_id(old: &v1::NodeInfo, new: &v1::NodeInfo, constraints: &[Constraint]) -> bool {
+    // Removing the old node releases only that node's name.
+    let stays_withheld = new.is_name_withheld && !new.hostname.eq_ignore_ascii_case(&old.hostname);
+    stays_withheld
+        || (new.is_restricted && !constraints.iter().any(Constraint::requires_label_or_id))
 }
 
 async fn fetch_node(manager: &mut ManagerClient, name: &str) -> Result<v1::NodeInfo, Failure> {

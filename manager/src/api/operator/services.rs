@@ -67,7 +67,9 @@ pub(super) async fn update(
                 Ok((service.id, args.command(scoped, service)?, warnings))
             });
             let (id, command, mut warnings) = planned.map_err(to_status)?;
-            warnings.extend(preview::file_loss(manager, by, [&command], request.ask)?);
+            if !request.is_loss_expected {
+                warnings.extend(preview::file_loss(manager, by, [&command], request.ask)?);
+            }
             if !secret_add.is_empty() {
                 warnings.extend(preview::split_pairs(manager, by, &command, request.ask)?);
             }
