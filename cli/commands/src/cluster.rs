@@ -214,8 +214,8 @@ impl ClusterJoinTokenArgs {
                  upgrade it first",
             ));
         }
-        if self.rotate && self.role == Role::Node && reply.has_stale_group_tokens {
-            console.warn(STALE_TOKENS);
+        if self.rotate && self.role == Role::Node {
+            warn_of_earlier_tokens(&reply, console);
         }
         if self.quiet {
             return console.line(&reply.token);
@@ -334,5 +334,19 @@ impl ClusterCaArgs {
                 lock::poll_status(&mut manager, &format!("root CA {number} was created")).await?;
         }
         console.line(&format!("root CA {number}"))
+    }
+}
+
+/// Says what the earlier join tokens of nodes have left behind.
+fn warn_of_earlier_tokens(reply: &v1::JoinTokenReply, console: &mut Console) {
+    if reply.has_stale_group_tokens {
+        console.warn(STALE_TOKENS);
+    }
+    if reply.expired_nodes > 0 {
+        console.warn(&format!(
+            "{} can still return, which needs no token; if the old token has leaked, list them with \
+             'keyhole node ls -f status=expired', and remove each with 'keyhole node rm ID'",
+            keyhole_terminal::render::pluralize(reply.expired_nodes as usize, "expired node")
+        ));
     }
 }

@@ -34,6 +34,7 @@ pub enum NodeAdminCommand {
         visible_alias = "list",
         after_help = keyhole_terminal::help::list("Examples:\n  \
         keyhole node ls\n  \
+        keyhole node ls -f status=expired     # those that have left the list, but can return\n  \
         keyhole node ls -f label=zone=eu -f status=down --format '{{.Hostname}} {{.Address}}'", &admin::COLUMNS)
     )]
     Ls(ListOptions),

@@ -72,7 +72,8 @@ impl<'a> Reconciler<'a> {
         let mut this = Self::connect(session).await?;
         let info = session.engine.get("/info").await?.unwrap_or_default();
         let name = text(&info["Name"]);
-        let nodes = this.manager.api.list_nodes(v1::ListRequest {}).await?.into_inner().nodes;
+        let nodes =
+            this.manager.api.list_nodes(v1::ListNodesRequest::default()).await?.into_inner().nodes;
         // Only Podman reports a version of Buildah.
         let is_podman = !info["BuildahVersion"].is_null();
         this.facts.machine = EngineMachine {

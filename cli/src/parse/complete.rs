@@ -277,7 +277,7 @@ async fn fetch_names(
                 .collect()
         }
         NameKind::Node => {
-            let nodes = api.list_nodes(v1::ListRequest {}).await?.into_inner().nodes;
+            let nodes = api.list_nodes(v1::ListNodesRequest::default()).await?.into_inner().nodes;
             nodes.into_iter().map(|node| (node.hostname, format!("node {}", node.id))).collect()
         }
         NameKind::Operator => {

@@ -574,9 +574,10 @@ impl Operator for FakeManager {
         Ok(Response::new(manager('m', 1)))
     }
 
-    async fn list_nodes(&self, _: Request<ListRequest>) -> RpcResult<NodeList> {
+    async fn list_nodes(&self, _: Request<ListNodesRequest>) -> RpcResult<NodeList> {
         Ok(Response::new(NodeList {
             nodes: vec![node('o', "beta", false), node('n', "alpha", true)],
+            with_expired: true,
         }))
     }
 
@@ -767,6 +768,7 @@ impl Operator for FakeManager {
     async fn join_token(&self, _: Request<JoinTokenRequest>) -> RpcResult<JoinTokenReply> {
         Ok(Response::new(JoinTokenReply {
             has_stale_group_tokens: false,
+            expired_nodes: 0,
             expires_at: 0,
             token: "KH-1-digest-secret".to_owned(),
             address: "10.0.0.1:7070".to_owned(),

@@ -259,7 +259,7 @@ operator_api! {
     inspect_service(ObjectRequest) -> ServiceInfo: InspectService, services::inspect;
     service_tasks(ObjectRequest) -> TaskList: ServiceTasks, tasks::list_for_service;
     search(SearchRequest) -> SearchResults: Search, search::search;
-    list_nodes(ListRequest) -> NodeList: ListNodes, nodes::list;
+    list_nodes(ListNodesRequest) -> NodeList: ListNodes, nodes::list;
     inspect_node(ObjectRequest) -> NodeInfo: InspectNode, nodes::inspect;
     update_node(UpdateNodeRequest) -> NodeInfo: UpdateNode, nodes::update;
     remove_node(RemoveNodeRequest) -> Removed: RemoveNode, nodes::remove;

@@ -88,10 +88,15 @@ impl State {
     }
 
     /// As [`Self::find_node`], but if no member matches, an expired node may.
-    pub fn find_member_or_expired_node(&self, text: &str) -> Result<&Node, Rejection> {
-        match self.find_node(text, LookupIntent::Change) {
+    /// Clouds reuse host names, so a name must not become ambiguous through an expired node.
+    pub fn find_member_or_expired_node(
+        &self,
+        text: &str,
+        intent: LookupIntent,
+    ) -> Result<&Node, Rejection> {
+        match self.find_node(text, intent) {
             Err(Rejection::NotFound { .. }) => {
-                find_machine(&self.expired_nodes, |record| &record.node, text, LookupIntent::Change)
+                find_machine(&self.expired_nodes, |record| &record.node, text, intent)
             }
             found => found,
         }

@@ -259,7 +259,11 @@ async fn a_removed_operator_is_shut_out_at_once_also_under_the_same_name() {
     );
 
     root.remove_operator(object("ann")).await.unwrap();
-    refused(ann.list_nodes(v1::ListRequest {}).await, Code::PermissionDenied, "not known");
+    refused(
+        ann.list_nodes(v1::ListNodesRequest::default()).await,
+        Code::PermissionDenied,
+        "not known",
+    );
     let ended = with_timeout("the end", async {
         loop {
             match watch.message().await {
@@ -270,7 +274,7 @@ async fn a_removed_operator_is_shut_out_at_once_also_under_the_same_name() {
     });
     refused(ended.await, Code::PermissionDenied, "not known to this cluster (any more)");
     with_timeout("closing", async {
-        while idle.list_nodes(v1::ListRequest {}).await.unwrap_err().code()
+        while idle.list_nodes(v1::ListNodesRequest::default()).await.unwrap_err().code()
             == Code::PermissionDenied
         {
             tokio::time::sleep(std::time::Duration::from_millis(20)).await;
@@ -280,9 +284,13 @@ async fn a_removed_operator_is_shut_out_at_once_also_under_the_same_name() {
     let new = manager.create_operator("ann", OperatorRole::Admin, &[]).await;
     assert_ne!(old.id, new.id);
     let (mut ann, _) = old.connect(&manager).await;
-    refused(ann.list_nodes(v1::ListRequest {}).await, Code::PermissionDenied, "not known");
+    refused(
+        ann.list_nodes(v1::ListNodesRequest::default()).await,
+        Code::PermissionDenied,
+        "not known",
+    );
     let (mut ann, _) = new.connect(&manager).await;
-    ann.list_nodes(v1::ListRequest {}).await.unwrap();
+    ann.list_nodes(v1::ListNodesRequest::default()).await.unwrap();
 }
 
 #[tokio::test(flavor = "multi_thread")]
@@ -290,10 +298,10 @@ async fn an_expired_certificate_is_refused_even_on_an_open_connection() {
     let manager = TestManager::init().await;
     let operator = manager.create_operator_for("ann", OperatorRole::Admin, &[], 10).await;
     let (mut ann, _) = operator.connect(&manager).await;
-    ann.list_nodes(v1::ListRequest {}).await.unwrap();
+    ann.list_nodes(v1::ListNodesRequest::default()).await.unwrap();
     let expired = with_timeout("the end", async {
         loop {
-            match ann.list_nodes(v1::ListRequest {}).await {
+            match ann.list_nodes(v1::ListNodesRequest::default()).await {
                 Ok(_) => tokio::time::sleep(std::time::Duration::from_millis(100)).await,
                 ended => return ended,
             }

@@ -69,7 +69,7 @@ pub(crate) async fn every_operator_rpc(
         list_services ListRequest,
         inspect_service ObjectRequest,
         service_tasks ObjectRequest,
-        list_nodes ListRequest,
+        list_nodes ListNodesRequest,
         inspect_node ObjectRequest,
         update_node UpdateNodeRequest,
         remove_node RemoveNodeRequest,
@@ -197,7 +197,9 @@ async fn all_callers(manager: &TestManager) -> Vec<(&'static str, CallerKind, Li
     let gone = operator("gone", v1::OperatorRole::Admin).await.live;
     root.remove_operator(object("gone")).await.unwrap();
     let gone_node = manager.join("gone").await.live;
-    root.remove_node(v1::RemoveNodeRequest { node: "gone".into(), force: true }).await.unwrap();
+    root.remove_node(v1::RemoveNodeRequest { node: "gone".into(), force: true, ask: false })
+        .await
+        .unwrap();
     let gone_manager = manager.join_manager().await;
     root.remove_manager(object(&gone_manager.id)).await.unwrap();
     with_timeout("the root CA that it knew to be replaced", async {
@@ -516,7 +518,7 @@ async fn only_the_current_token_joins() {
         Code::InvalidArgument,
         "host name",
     );
-    let nodes = manager.operator().await.list_nodes(v1::ListRequest {}).await.unwrap();
+    let nodes = manager.operator().await.list_nodes(v1::ListNodesRequest::default()).await.unwrap();
     let names: Vec<_> = nodes.into_inner().nodes.into_iter().map(|node| node.hostname).collect();
     assert_eq!(names.len(), 2);
     let shown = |role: &str, verb: &str| {
@@ -561,7 +563,7 @@ async fn a_removed_node_is_shut_out_at_once() {
     let idle = channel(&manager, &node.live).await;
     let mut stream = node.open(&manager, &[]).await;
     stream.next().await.unwrap();
-    let remove = |force| v1::RemoveNodeRequest { node: "alpha".into(), force };
+    let remove = |force| v1::RemoveNodeRequest { node: "alpha".into(), force, ask: false };
     refused(operator.remove_node(remove(false)).await, Code::FailedPrecondition, "connected");
     operator.remove_node(remove(true)).await.unwrap();
     refused(stream.next().await, Code::PermissionDenied, "removed");

@@ -147,3 +147,24 @@ fn a_node_with_a_labelled_token_replaces_one_that_was_admitted_by_its_name() {
     // The second warning is that of the update.
     assert!(warnings.len() == 2 && warnings[0].contains("gets nothing"), "{warnings:?}");
 }
+
+#[test]
+#[ignore = "needs root"]
+fn a_name_means_the_member_and_its_expired_namesakes_are_named() {
+    let cluster = Cluster::start();
+    let expired = || cluster.ok("node ls -q -f status=expired".split(' '));
+    join_with_terms(&cluster, "web", "--remove-after 1s").stop(Signal::KILL);
+    let old = wait::until("the expiry", || {
+        Some(expired()).filter(|id| !id.is_empty()).ok_or_else(String::new)
+    });
+    let _member = cluster.node_with(named("web"));
+    assert_ne!(cluster.ok("node inspect -f {{.ID}} web".split(' ')), old);
+
+    let removal = cluster.keyhole("node rm --force web".split(' '));
+    assert!(removal.code == 0 && removal.stderr.contains(&format!("node rm {old}")), "{removal:?}");
+    assert_eq!(expired(), old);
+
+    let _new = cluster.node_with(named("new"));
+    cluster.ok("node replace web new".split(' '));
+    assert_eq!(expired(), "");
+}

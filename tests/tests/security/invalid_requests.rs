@@ -261,7 +261,7 @@ fn requests_in_a_newer_format_are_rejected() {
     );
     runtime().block_on(async {
         let mut operator = OperatorClient::new(connect_unix(machine.cluster.socket()).await);
-        let answer = operator.list_nodes(newer(v1::ListRequest {})).await;
+        let answer = operator.list_nodes(newer(v1::ListNodesRequest::default())).await;
         assert_refused(answer, Code::FailedPrecondition, reason);
         let stranger = connect_unverified(&address).await.unwrap();
         let answer = CaClient::new(stranger).get_root_ca(newer(v1::GetRootCaRequest {})).await;
@@ -308,7 +308,8 @@ fn foreign_certificates_and_operator_requests_from_nodes_are_rejected() {
             Code::PermissionDenied,
             "not an operator's",
         );
-        let request = v1::RemoveNodeRequest { node: member.id().to_owned(), force: true };
+        let request =
+            v1::RemoveNodeRequest { node: member.id().to_owned(), force: true, ask: false };
         assert_refused(
             operator.remove_node(request).await,
             Code::PermissionDenied,

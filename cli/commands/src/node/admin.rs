@@ -16,6 +16,8 @@ use keyhole_terminal::render::listing::{Columns, ListOptions, Listing, cell};
 use keyhole_terminal::task_table::{PsOptions, TaskTable};
 use keyhole_terminal::text::{natural, time};
 
+const EXPIRED: &str = "Expired";
+
 pub(super) static COLUMNS: Columns = Columns {
     headings: &[
         ("ID", "ID"),
@@ -53,7 +55,12 @@ pub(crate) async fn list(
 ) -> Result<(), Failure> {
     let listing = Listing::new(&COLUMNS, options)?;
     let mut manager = ManagerClient::connect(global).await?;
-    let mut nodes = manager.api.list_nodes(v1::ListRequest {}).await?.into_inner().nodes;
+    let with_expired = options.filters.iter().any(selects_expired);
+    let list = manager.api.list_nodes(v1::ListNodesRequest { with_expired }).await?.into_inner();
+    if with_expired && !list.with_expired {
+        console.warn("this manager is older than 0.7, and does not list expired nodes");
+    }
+    let mut nodes = list.nodes;
     nodes.retain(|node| {
         let subject = FilterSubject {
             id: &node.id,
@@ -70,7 +77,17 @@ pub(crate) async fn list(
 }
 
 fn status(node: &v1::NodeInfo) -> &'static str {
-    if node.connected { "Ready" } else { "Down" }
+    match node.lapses_at {
+        Some(_) => EXPIRED,
+        None if node.connected => "Ready",
+        None => "Down",
+    }
+}
+
+fn selects_expired(filter: &Filter) -> bool {
+    let subject =
+        FilterSubject { id: "", name: "", labels: None, properties: &[("status", EXPIRED)] };
+    filter.key() == "status" && Filter::matches(std::slice::from_ref(filter), &subject)
 }
 
 fn availability(node: &v1::NodeInfo) -> &'static str {
@@ -149,7 +166,7 @@ impl NodeInspectArgs {
 }
 
 pub(super) fn datum(node: &v1::NodeInfo) -> Datum {
-    let state = if node.connected { "ready" } else { "down" };
+    let state = status(node).to_lowercase();
     Datum::Record(vec![
         ("ID", (&node.id).into()),
         ("Version", Datum::Record(vec![("Index", node.index.into())])),
@@ -178,6 +195,7 @@ pub(super) fn datum(node: &v1::NodeInfo) -> Datum {
         ("RemoveAfterSeconds", node.remove_after_seconds.unwrap_or(0).into()),
         ("Restricted", node.is_restricted.into()),
         ("NameWithheld", node.is_name_withheld.into()),
+        ("CanReturnUntil", node.lapses_at.map_or(Datum::Null, Datum::time)),
     ])
 }
 
@@ -195,6 +213,9 @@ fn pretty(node: &v1::NodeInfo) -> String {
     ];
     if node.away_since != 0 {
         lines.push(("Offline since", time::rfc3339(node.away_since)));
+    }
+    if let Some(time) = node.lapses_at {
+        lines.push(("Can return until", time::rfc3339(time)));
     }
     if let Some(seconds) = node.remove_after_seconds {
         lines.push(("Remove after", time_argument(seconds)));
@@ -301,8 +322,13 @@ impl NodeRmArgs {
         let mut manager = ManagerClient::connect(global).await?;
         let force = self.force;
         let remove = async |console: &mut Console, name: &str| {
-            let request = v1::RemoveNodeRequest { node: name.to_owned(), force };
-            let removed = manager.api.remove_node(request).await?.into_inner();
+            let send = async |ask| {
+                let request = v1::RemoveNodeRequest { node: name.to_owned(), force, ask };
+                Ok(manager.api.remove_node(request).await?)
+            };
+            // `--force` does not say which node is meant.
+            let removed = send_confirmed(console, false, send).await?.into_inner();
+            removed.warnings.iter().for_each(|warning| console.warn(warning));
             console.note(&format!(
                 "If the node was compromised, list the secrets to rotate: \
                  keyhole audit exposed --node {}",

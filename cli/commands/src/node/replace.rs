@@ -68,7 +68,7 @@ impl NodeReplaceArgs {
         self.move_constraints(&mut manager, &old, &new, console).await?;
         manager
             .api
-            .remove_node(v1::RemoveNodeRequest { node: old.id.clone(), force: false })
+            .remove_node(v1::RemoveNodeRequest { node: old.id.clone(), ..Default::default() })
             .await?;
         console.line(&new.hostname)
     }

@@ -196,6 +196,7 @@ pub(super) fn text(text: impl std::fmt::Display) -> Markup {
 pub(super) fn node_state(node: &v1::NodeInfo, now: u64) -> Markup {
     html! {
         @match (node.connected, node.availability()) {
+            _ if node.lapses_at.is_some() => (badge(Tone::Plain, "expired, can return")),
             (false, _) => { (badge(Tone::Warning, "offline")) (last_seen(node.away_since, now)) },
             (true, v1::Availability::Drain) => (badge(Tone::Plain, "online, drained")),
             (true, v1::Availability::Pause) => (badge(Tone::Plain, "online, paused")),

@@ -35,7 +35,8 @@ pub(super) async fn page(ctx: &mut PageContext<'_>) -> Result<Page, Failure> {
         sections.push(managers(cluster, has_quorum, ctx.now));
     }
     if has_quorum {
-        let mut nodes = ctx.manager.api.list_nodes(v1::ListRequest {}).await?.into_inner().nodes;
+        let mut nodes =
+            ctx.manager.api.list_nodes(v1::ListNodesRequest::default()).await?.into_inner().nodes;
         nodes.sort_by(|a, b| {
             a.connected.cmp(&b.connected).then_with(|| natural::compare(&a.hostname, &b.hostname))
         });

@@ -26,8 +26,13 @@ pub(super) async fn check(
     project: &str,
     own: &Registration,
 ) -> Result<(), Failure> {
-    let mut others =
-        reconciler.manager.api.list_nodes(v1::ListRequest {}).await?.into_inner().nodes;
+    let mut others = reconciler
+        .manager
+        .api
+        .list_nodes(v1::ListNodesRequest::default())
+        .await?
+        .into_inner()
+        .nodes;
     others.retain(|node| node.id != own.node_id);
     if let Some(hostname) = previous_machine(reconciler, project, own).await?
         && let Some(old) = others.iter().find(|node| node.hostname.eq_ignore_ascii_case(&hostname))

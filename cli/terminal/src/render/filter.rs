@@ -86,6 +86,10 @@ impl Filter {
         Ok(())
     }
 
+    pub fn key(&self) -> &str {
+        &self.key
+    }
+
     /// Whether `subject` passes the filters.
     pub fn matches(filters: &[Self], subject: &FilterSubject<'_>) -> bool {
         let mut by_identity = filters.iter().filter(|f| f.is_identity_filter()).peekable();

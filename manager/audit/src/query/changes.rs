@@ -97,8 +97,10 @@ impl Query {
             event.facts.restricted(&self.scope).filter(|facts| filter.matches_facts(facts))?;
         result.is_subject_known = true;
 
-        // Task events are frequent, so they appear only when filtering by node or actor.
+        // Task events are frequent, so they appear only when filtering by node or actor. The return of
+        // an expired node gives a machine access, like a join.
         let is_routine = matches!(event.actor, EventActor::Node { .. })
+            && event.action != "node.return"
             && filter.node.is_none()
             && filter.actor.is_none();
         if is_routine || !filter.covers(event.at) {

@@ -218,7 +218,7 @@ pub(super) async fn join_token(
     if is_lasting || !terms.is_empty() || !request.rotate {
         manager.propose(by, show).await?;
     }
-    manager.view_cluster(by, |_, cluster| {
+    manager.view_cluster(by, |state, cluster| {
         let token = ca::current_token(cluster, role, &manager.keyring, expiry, terms)
             .map_err(|e| internal("cannot derive the join token", e))?;
         Ok(v1::JoinTokenReply {
@@ -226,6 +226,7 @@ pub(super) async fn join_token(
             address: manager.own.address.clone(),
             expires_at: u64::from(expiry.unwrap_or(0)) * 1_000_000_000,
             has_stale_group_tokens: cluster.stale_group_tokens(clock::now()).next().is_some(),
+            expired_nodes: state.expired_nodes().len() as u64,
         })
     })
 }

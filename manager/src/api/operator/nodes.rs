@@ -10,6 +10,7 @@ use keyhole_proto::v1;
 use keyhole_state::plan::file_loss::FileLoss;
 use keyhole_state::plan::labels::edit_labels;
 use keyhole_state::{Availability, Command, LookupIntent, Node, NodeChange, State};
+use keyhole_wire::status::question;
 use tonic::Status;
 
 use super::{preview, to_status};
@@ -23,20 +24,28 @@ use crate::status::{invalid, rejected};
 
 type Reply<T> = Result<T, Status>;
 
+const MAX_LISTED_NAMESAKES: usize = 10;
+
 pub(super) async fn list(
     manager: &Manager,
     by: &Authorized<act::ListNodes>,
-    _: v1::ListRequest,
+    request: v1::ListNodesRequest,
 ) -> Reply<v1::NodeList> {
     let sessions = ClusterSessions::gather_detailed(manager).await;
-    let nodes = manager
+    let mut nodes = manager
         .list_paged(by, |scoped, last: Option<NodeId>| {
             let start = last.map_or(Bound::Unbounded, Bound::Excluded);
             let nodes = scoped.state.nodes().range((start, Bound::Unbounded)).take(LIST_PAGE_SIZE);
             nodes.map(|(id, node)| (*id, info(&sessions, scoped.state, node))).collect()
         })
         .await;
-    Ok(v1::NodeList { nodes })
+    if request.with_expired {
+        manager.view(by, |state| {
+            let expired = state.expired_nodes().values();
+            nodes.extend(expired.map(|record| info(&sessions, state, &record.node)));
+        });
+    }
+    Ok(v1::NodeList { nodes, with_expired: request.with_expired })
 }
 
 pub(super) async fn inspect(
@@ -46,7 +55,7 @@ pub(super) async fn inspect(
 ) -> Reply<v1::NodeInfo> {
     let sessions = ClusterSessions::gather_detailed(manager).await;
     manager.view(by, |state| {
-        let node = state.find_node(&request.object, LookupIntent::Show);
+        let node = state.find_member_or_expired_node(&request.object, LookupIntent::Show);
         node.map(|node| info(&sessions, state, node)).map_err(|e| rejected(&e))
     })
 }
@@ -110,6 +119,12 @@ pub(super) async fn remove(
             "node {hostname} is connected; stop it first, or use --force"
         )));
     }
+    let warning = manager.view(by, |state| expired_namesakes(state, &request.node, id));
+    if let Some(doubt) = &warning
+        && request.ask
+    {
+        return Err(question(doubt.clone()));
+    }
     // A node reports a task's reads before its exit, so a node with tasks may have unreported reads.
     let has_tasks = manager.view(by, |state| state.tasks_of_node(id).running().next().is_some());
     let is_forced = request.force && manager.view(by, State::level) >= min_level::FORCED_REMOVAL;
@@ -123,13 +138,35 @@ pub(super) async fn remove(
         id: id.to_string(),
         name: hostname,
         is_in_kubernetes,
+        warnings: Vec::from_iter(warning),
         ..v1::Removed::default()
     })
 }
 
+/// Says which expired nodes an operator may have meant by `text`, besides the node that was `found`.
+fn expired_namesakes(state: &State, text: &str, found: NodeId) -> Option<String> {
+    let expired = state.expired_nodes().values().map(|record| &record.node);
+    let ids: Vec<&str> = expired
+        .filter(|node| node.id != found && node.hostname.eq_ignore_ascii_case(text))
+        .map(|node| node.id.as_str())
+        .collect();
+    let listed = match ids.len() {
+        0 => return None,
+        1..=MAX_LISTED_NAMESAKES => ids.join(" "),
+        count => format!(
+            "{} ('keyhole node ls -f status=expired' lists all {count})",
+            ids[..MAX_LISTED_NAMESAKES].join(" ")
+        ),
+    };
+    Some(format!(
+        "the name {text} means the node {found}, but expired nodes have it too, and can still \
+         return; to remove those, run: keyhole node rm {listed}"
+    ))
+}
+
 fn find(manager: &Manager, by: &AuthorizedCaller, text: &str) -> Reply<(NodeId, String)> {
     manager.view(by, |state| {
-        let node = state.find_member_or_expired_node(text);
+        let node = state.find_member_or_expired_node(text, LookupIntent::Change);
         node.map(|node| (node.id, node.hostname.clone())).map_err(|e| rejected(&e))
     })
 }
@@ -161,5 +198,6 @@ pub(super) fn info(sessions: &ClusterSessions, state: &State, node: &Node) -> v1
         is_restricted: node.is_restricted,
         remove_after_seconds: node.remove_after_seconds,
         is_name_withheld: node.is_name_withheld,
+        lapses_at: state.expired_nodes().get(&node.id).map(|record| record.lapses_at.0),
     }
 }
