@@ -147,6 +147,9 @@ pub enum Difference {
     Lost { version: u64, id: String },
     /// A credential can log in, and no stored version is known to have its password.
     Unknown { id: String },
+    /// The current version's credential has another password on all servers. `holder` is the earlier
+    /// version with that password, if Keyhole has ever delivered it.
+    Displaced { version: u64, id: String, holder: Option<u64> },
     /// A server does not accept the current version.
     Refused { version: u64, id: String },
 }
@@ -162,6 +165,9 @@ impl std::fmt::Display for Difference {
             }
             Self::Unknown { id } => {
                 write!(f, "{id} can log in with a password that Keyhole does not know")
+            }
+            Self::Displaced { version, id, .. } => {
+                write!(f, "{id} has another password than that of version {version}")
             }
             Self::Refused { version, id } => {
                 write!(f, "the source does not accept the current version {version} ({id})")
@@ -194,13 +200,22 @@ pub fn differences(info: &RotationInfo, listed: &CredentialList) -> Vec<Differen
             listed.servers.iter().flatten().filter(|copy| copy.id == credential.id).collect();
         let matching = copies.iter().filter(|copy| password_matches(copy, credential)).count();
         let id = credential.id.clone();
-        if credential.version == info.current && matching < listed.servers.len() {
-            differences.push(Difference::Refused { version: credential.version, id });
-        } else if credential.version != info.current
-            && matching == 0
-            && copies.into_iter().all(is_same_incarnation)
-        {
-            differences.push(Difference::Lost { version: credential.version, id });
+        let version = credential.version;
+        let is_lost = matching == 0 && copies.iter().copied().all(is_same_incarnation);
+        if version == info.current && matching < listed.servers.len() {
+            // Servers that differ among themselves may have the passwords of several versions.
+            if is_lost
+                && let Some(copy) = copies.first()
+                && copies.iter().all(|other| other.run == copy.run)
+            {
+                let mut earlier = info.credentials.iter().filter(|other| other.id == id);
+                let holder = earlier.rfind(|other| password_matches(copy, other));
+                let holder = holder.map(|holder| holder.version);
+                differences.push(Difference::Displaced { version, id: id.clone(), holder });
+            }
+            differences.push(Difference::Refused { version, id });
+        } else if version != info.current && is_lost {
+            differences.push(Difference::Lost { version, id });
         }
     }
 
@@ -327,7 +342,11 @@ mod tests {
         assert_eq!(differences_with(&[&right[..1]], true), [""; 0]);
         assert_eq!(differences_with(&[&right], true), ["Revived"]);
         assert_eq!(differences_with(&[&right[1..]], true), ["Revived", "Refused"]);
-        assert_eq!(differences_with(&[&[("a", "7-09")]], false), ["Lost", "Refused"]);
+        assert_eq!(differences_with(&[&[("a", "7-09")]], false), ["Lost", "Displaced", "Refused"]);
+        // The current version still works on one server, so its role is in use.
+        assert_eq!(differences_with(&[&right, &[("a", "7-09")]], false), ["Refused"]);
+        // A program may have a password from before a restore of the cluster.
+        assert_eq!(differences_with(&[&[("a", "6-99"), ("b", "7-19")]], false), ["Refused"]);
         // The old version still works on one server, so its programs keep it.
         assert_eq!(differences_with(&[&right, &[]], false), ["Refused"]);
     }

@@ -109,6 +109,11 @@ impl Error {
     pub fn is_none_free(&self) -> bool {
         matches!(self, Self::Refused(message) if message.starts_with(NONE_FREE))
     }
+
+    /// Whether `test` has reached the server, and the server has refused the password.
+    pub(crate) fn is_wrong_password(&self) -> bool {
+        matches!(self, Self::Refused(message) if message.contains(&Diagnosis::LOGIN_FAILED.to_string()))
+    }
 }
 
 /// Asks a source, and waits for its answer for at most [`VERB_TIMEOUT`]. If this future is dropped, the

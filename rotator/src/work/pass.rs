@@ -20,7 +20,7 @@ use super::parties::{ManagerError, Managers, Sources};
 use super::proof::LoginProof;
 use crate::config::Section;
 use crate::contract::{
-    ListRequest, MakeRequest, NewCredential, RunNumber, SourceRequest, TestRequest,
+    CredentialList, ListRequest, MakeRequest, NewCredential, RunNumber, SourceRequest, TestRequest,
 };
 use crate::rules::{self, Difference, DueStep};
 use crate::source;
@@ -168,6 +168,7 @@ impl<M: Managers, S: Sources> SecretWorker<M, S> {
         if requested_at > self.last_request_at {
             self.last_request_at = requested_at;
             self.next_pass_at = Instant::now();
+            self.next_compare_at = Instant::now();
             self.create_delay = FIRST_CREATE_DELAY;
             self.allow_create();
         }
@@ -243,20 +244,24 @@ impl<M: Managers, S: Sources> SecretWorker<M, S> {
         }
 
         // A repair replaces a current credential that the source rejects.
-        let mut is_repair = false;
-        // A new credential waits for a comparison only if that may free a role.
-        let can_rotate_now = is_rotation_due && self.may_create(active_count);
+        let mut is_refused = false;
+        // A new credential waits for a comparison only if that may free a role, or end the wait for a proof.
+        let may_await_proof = info.needs_proof && active_count > 1 && !is_leaked;
+        let can_rotate_now = is_rotation_due && self.may_create(active_count) && !may_await_proof;
         if self.no_free_role || !can_rotate_now {
-            for difference in self.compare_with_source(&info).await? {
+            for difference in self.compare_with_source(&info, is_rotation_due).await? {
                 match &difference {
-                    Difference::Refused { .. } => is_repair = !is_rotation_due,
+                    Difference::Refused { .. } => is_refused = true,
                     Difference::Unknown { id } => to_revoke.push(id.clone()),
-                    Difference::Revived { .. } | Difference::Lost { .. } => {}
+                    Difference::Revived { .. }
+                    | Difference::Lost { .. }
+                    | Difference::Displaced { .. } => {}
                 }
                 self.repair(&difference).await?;
             }
         }
         self.watches.retain(|id, _| to_revoke.contains(id));
+        let is_repair = is_refused && !is_rotation_due;
         if is_repair {
             due.push(DueStep::Create);
         }
@@ -267,7 +272,7 @@ impl<M: Managers, S: Sources> SecretWorker<M, S> {
                 break;
             }
             match step {
-                DueStep::Create if awaits_proof && !is_repair && !info.restored => {}
+                DueStep::Create if awaits_proof && !is_refused && !info.restored => {}
                 DueStep::Create => {
                     self.create_if_allowed(active_count, is_leaked, is_repair).await?
                 }
@@ -346,6 +351,7 @@ impl<M: Managers, S: Sources> SecretWorker<M, S> {
     async fn compare_with_source(
         &mut self,
         info: &RotationInfo,
+        is_rotation_due: bool,
     ) -> Result<Vec<Difference>, ManagerError> {
         let Some(interval) = self.sources.compare_interval(&self.section) else {
             return Ok(Vec::new());
@@ -375,7 +381,7 @@ impl<M: Managers, S: Sources> SecretWorker<M, S> {
 
         let mut differences = rules::differences(info, &listed);
         if differences.is_empty() {
-            differences.extend(self.test_current_login(info).await);
+            differences = self.test_current_login(info, &listed, is_rotation_due).await;
         }
         if differences.is_empty() && listed.problems.is_empty() {
             self.next_compare_at = Instant::now() + interval;
@@ -399,22 +405,34 @@ impl<M: Managers, S: Sources> SecretWorker<M, S> {
         Ok(differences)
     }
 
-    /// Logs in with the current version, if this rotator created it.
-    async fn test_current_login(&self, info: &RotationInfo) -> Option<Difference> {
-        let (version, login) = self.delivered.as_ref()?;
-        // While an old credential is active, this login could be mistaken for an application's.
+    /// Logs in with the current version, if this rotator created it. That finds a password that somebody
+    /// has changed by hand.
+    async fn test_current_login(
+        &self,
+        info: &RotationInfo,
+        listed: &CredentialList,
+        is_rotation_due: bool,
+    ) -> Vec<Difference> {
+        let Some((version, login)) = &self.delivered else { return Vec::new() };
+        // While an old credential is active, another rotator could mistake this login for an
+        // application's. Only a rotation that is held up is worth that.
         let has_old_credential = info
             .credentials
             .iter()
             .any(|credential| rules::is_active(credential) && credential.version != info.current);
-        if *version != info.current || has_old_credential {
-            return None;
+        if *version != info.current || (has_old_credential && !is_rotation_due) {
+            return Vec::new();
         }
 
-        match self.call_source(login).await {
-            Ok(_) => None,
-            Err(_) => Some(Difference::Refused { version: *version, id: login.id.clone() }),
+        let Err(error) = self.call_source(login).await else { return Vec::new() };
+        let version = *version;
+        let mut differences = Vec::new();
+        // The test fails if any server refuses, and the others may still accept the password.
+        if error.is_wrong_password() && listed.servers.len() == 1 {
+            differences.push(Difference::Displaced { version, id: login.id.clone(), holder: None });
         }
+        differences.push(Difference::Refused { version, id: login.id.clone() });
+        differences
     }
 
     async fn repair(&mut self, difference: &Difference) -> Result<(), ManagerError> {
@@ -423,6 +441,11 @@ impl<M: Managers, S: Sources> SecretWorker<M, S> {
             Difference::Refused { .. } => {
                 self.problems.push(text);
                 return Ok(());
+            }
+            // With a free role, the repair is an ordinary rotation.
+            Difference::Displaced { .. } if !self.no_free_role => return Ok(()),
+            Difference::Displaced { version, id, holder } => {
+                self.revoke_displaced(*version, id, *holder).await
             }
             Difference::Lost { version, id } => self.revoke_lost(*version, id, &text).await,
             Difference::Revived { version, id } => self.revoke_again(*version, id, &text).await,

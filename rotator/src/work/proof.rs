@@ -1,6 +1,6 @@
 //! Looks for evidence that a new credential works for an application: a login that is not the rotator's.
 //!
-//! Invariant: the rotator logs in with a credential only before its delivery, or when the old one is revoked.
+//! Invariant: the rotator logs in with a credential only between its own watches.
 
 use std::collections::BTreeSet;
 use std::time::Duration;

@@ -20,6 +20,11 @@ const SERVER: &str = r#"export PATH=$(echo /usr/lib/postgresql/*/bin):$PATH; cd 
 const ROLES: &str =
     "CREATE ROLE shop; CREATE ROLE shop_a IN ROLE shop; ALTER ROLE shop_a SET role = shop;
     CREATE ROLE shop_b IN ROLE shop; ALTER ROLE shop_b SET role = shop;";
+/// Prints the SQL that restores the present passwords and marks.
+const DUMP_ROLES: &str =
+    "SELECT format('ALTER ROLE %I %s PASSWORD %L; COMMENT ON ROLE %1$I IS %4$L;', rolname,
+        CASE WHEN rolcanlogin THEN 'LOGIN' ELSE 'NOLOGIN' END, rolpassword, shobj_description(oid, 'pg_authid'))
+    FROM pg_authid WHERE rolname LIKE 'shop\\__'";
 /// Clients that log in with the file of their task, and count. Debian's `/usr/bin/psql` is a Perl
 /// script, with which many clients would starve all other tests.
 const CLIENTS: &str = r#"PATH=$(echo /usr/lib/postgresql/*/bin):$PATH
@@ -497,11 +502,7 @@ fn a_rolled_back_database_is_repaired() {
     shop.machine.wait_until("the first credential", || shop.list("{{.Version}}") == "1\n");
     shop.machine.service("web", &["source=db,reads=each-use"]);
     let first = shop.read("web");
-    let dump = shop.as_admin(
-        "SELECT format('ALTER ROLE %I %s PASSWORD %L; COMMENT ON ROLE %1$I IS %4$L;', rolname,
-            CASE WHEN rolcanlogin THEN 'LOGIN' ELSE 'NOLOGIN' END, rolpassword, shobj_description(oid, 'pg_authid'))
-        FROM pg_authid WHERE rolname LIKE 'shop\\__'",
-    );
+    let dump = shop.as_admin(DUMP_ROLES);
     shop.machine.cluster.ok(["secret", "rotate", "db"]);
     shop.query(&first, "db", "SELECT 1").unwrap_err();
     shop.as_admin(&dump);
@@ -514,6 +515,53 @@ fn a_rolled_back_database_is_repaired() {
         Err(refusal) if refusal.contains("authentication failed") => Ok(()),
         other => Err(format!("{other:?}")),
     });
+}
+
+/// Version 1 is pinned, so its role stays in use, and the other role has lost the password of version 2.
+#[test]
+#[ignore = "needs root"]
+fn the_role_of_a_refused_version_is_reused_once_nobody_logs_in_with_it() {
+    let shop = PostgresFixture::open();
+    let file = shop.dir.join("rotator.toml");
+    fs::write(&file, fs::read_to_string(&file).unwrap() + "compare = \"1s\"\n").unwrap();
+    let _rotator = shop.rotator();
+    let wait_for = |text: &str| {
+        wait::until_within(MINUTE, text, || {
+            match shop.list("version {{.Version}}: {{.Problem}}") {
+                list if list.contains(text) => Ok(()),
+                list => Err(list),
+            }
+        });
+    };
+    wait_for("version 1:");
+    shop.machine.service("old", &["source=db,version=1"]);
+    shop.machine.service("web", &["source=db,reads=each-use"]);
+    let rotate = || shop.machine.cluster.ok(["secret", "rotate", "--wait=false", "db"]);
+    rotate();
+    wait_for("version 2:");
+
+    // Somebody sets a password by hand, and uses it.
+    shop.as_admin("ALTER ROLE shop_b PASSWORD 'theirs'");
+    let theirs = shop.service("theirs", "shop_b", "theirs");
+    let mut command = Command::new("sh");
+    command.args(["-c", "while psql -qc 'SELECT pg_sleep(0.2)' >/dev/null; do :; done"]);
+    command.env("PGSERVICEFILE", &theirs).env("PGSERVICE", "theirs");
+    let client = Daemon::start(shop.machine.node.test_env(), "theirs", command);
+    rotate();
+    wait_for("still logs in with it");
+    shop.query(&theirs, "theirs", "SELECT 1").unwrap();
+    drop(client);
+    wait_for("version 3:");
+
+    // The database returns to an earlier state, as its snapshot's rotator would leave it.
+    let dump = shop.as_admin(DUMP_ROLES);
+    shop.as_admin("ALTER ROLE shop_b NOLOGIN");
+    wait_for("version 4:");
+    shop.as_admin(&dump);
+    wait_for("version 5:");
+    for service in ["old", "web"] {
+        shop.query(&shop.read(service), "db", "SELECT 1").unwrap();
+    }
 }
 
 #[test]

@@ -221,14 +221,14 @@ async fn revoke(
     manager: &Manager,
     by: &Authorized<act::RotateAtSource>,
     id: SecretId,
-    End { version, now: is_immediate, only_ask, unused }: End,
+    End { version, now: is_immediate, only_ask, unused, ignores_health }: End,
 ) -> Reply<v1::RotateAtSourceReply> {
     if !is_immediate && !manager.view(by, State::runs_rollouts) {
         let needed_by = "the health of services is unknown below cluster level 4".to_owned();
         return Ok(v1::RotateAtSourceReply { needed_by, ..Default::default() });
     }
-    if version == 0 && only_ask {
-        return Ok(usage(manager, by, id, None).await);
+    if only_ask && (version == 0 || ignores_health) {
+        return Ok(usage(manager, by, id, Version::new(version)).await);
     }
     let version = parse_version(version)?;
     let is_decided = manager.view(by, |state| {

@@ -11,6 +11,7 @@ use keyhole_proto::v1::rotate_at_source_request::{
 use keyhole_proto::v1::{RotateAtSourceReply, UnprovenCredential};
 
 use super::{SecretWorker, StepError, parse_run};
+use crate::config::Section;
 use crate::contract::{CredentialUser, EndAnswer, EndRequest, RunNumber, UsedBy, UsedRequest};
 use crate::rules::{self, AwaitedLogin};
 use crate::source;
@@ -231,21 +232,23 @@ impl<M: Managers, S: Sources> SecretWorker<M, S> {
             evidence.is_unused = true;
         }
 
-        let used = self
-            .call_source(&UsedRequest {
-                id: id.to_owned(),
-                watch,
-                settings: self.section.settings.clone(),
-            })
-            .await?;
-        if let Some(user) = used.by.iter().find(|user| user.logins > 0) {
-            return Err(StepError::LoggedIn(user_name(user)));
-        }
+        let used = self.require_no_login(id).await?;
         if used.no_logins && !evidence.is_unused {
             return Ok(Evidence::new("no program had it"));
         }
         evidence.add_caveats(&used);
         Ok(evidence)
+    }
+
+    /// Watches a credential, and fails if somebody logs in with it.
+    async fn require_no_login(&self, id: &str) -> Result<UsedBy, StepError> {
+        let Section { watch, settings, .. } = &*self.section;
+        let request = UsedRequest { id: id.to_owned(), watch: *watch, settings: settings.clone() };
+        let used = self.call_source(&request).await?;
+        match used.by.iter().find(|user| user.logins > 0) {
+            Some(user) => Err(StepError::LoggedIn(user_name(user))),
+            None => Ok(used),
+        }
     }
 
     /// Asks the managers who still needs `version`, without revoking it.
@@ -270,6 +273,7 @@ impl<M: Managers, S: Sources> SecretWorker<M, S> {
                 now: urgency == Urgency::Immediate,
                 only_ask: false,
                 unused: is_unused,
+                ignores_health: false,
             }))
             .await?;
         if !reply.needed_by.is_empty() {
@@ -329,6 +333,32 @@ impl<M: Managers, S: Sources> SecretWorker<M, S> {
             return Err(StepError::Needed(needed_by));
         }
         self.revoke_undelivered(id).await.map(drop)
+    }
+
+    /// Frees the role of the current `version`, which the source refuses. The role's actual password may
+    /// be in use, so it needs the usual evidence, except that no service can be expected to be healthy.
+    pub(super) async fn revoke_displaced(
+        &self,
+        version: u64,
+        id: &str,
+        holder: Option<u64>,
+    ) -> Result<(), StepError> {
+        if let Some(version) = holder {
+            let ask =
+                EndStep { version, only_ask: true, ignores_health: true, ..EndStep::default() };
+            let needed_by = self.step(Step::End(ask)).await?.needed_by;
+            if !needed_by.is_empty() {
+                return Err(StepError::Needed(needed_by));
+            }
+        }
+        self.require_no_login(id).await?;
+        // Another rotator may have repaired it meanwhile. After this step, it can deliver nothing.
+        let reply = self.step(Step::Begin(Begin::default())).await?;
+        let info = self.managers.rotation_info(&self.name).await?;
+        if info.is_some_and(|info| info.current == version) {
+            self.revoke_at_source(id, parse_run(&reply)?, Urgency::Normal).await?;
+        }
+        Ok(())
     }
 
     /// Revokes a credential that belongs to no version. Starting a new run keeps older runs from
