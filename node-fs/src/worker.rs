@@ -27,6 +27,7 @@ use self::resume::InheritedMemory;
 use self::shutdown::Cleanup;
 use crate::cluster::agent::{self, AgentHandle};
 use crate::cluster::join::{CertificateRenewal, JoinError, Membership, StoreError};
+use crate::cluster::manager_file;
 use crate::config::NodeConfig;
 use crate::evidence::audit::{self, Audit, AuditError};
 use crate::evidence::health::HealthMonitor;
@@ -161,6 +162,9 @@ fn serve(config_fd: RawFd, mounter: MounterCommand) -> Result<(), WorkerError> {
         &inherited.reporter,
     );
     let membership = runtime.block_on(joining)?;
+    let is_machines_own =
+        config.data_dir == NodeConfig::default().data_dir && config.kubernetes.is_none();
+    manager_file::share_membership(&config.control_socket, &membership, is_machines_own);
 
     // Restore the view and the record of reads.
     let root = Arc::new(CgroupRoot::find()?);
@@ -222,7 +226,7 @@ fn serve(config_fd: RawFd, mounter: MounterCommand) -> Result<(), WorkerError> {
     );
     start_health_monitor(health_monitor, agent_handle.clone())?;
     runtime.spawn(audit.reads().save_on_change());
-    runtime.spawn(crate::cluster::manager_file::keep_current(
+    runtime.spawn(manager_file::keep_current(
         keyhole_domain::manager_file::path(&config.control_socket),
         membership.cluster,
         agent_handle.watch_status(),

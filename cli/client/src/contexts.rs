@@ -6,6 +6,7 @@
 //! addresses of managers are written to a separate file, so they do not change the file with the
 //! private key.
 
+mod local_node;
 mod logins;
 
 use std::collections::BTreeSet;
@@ -15,7 +16,6 @@ use std::os::unix::fs::DirBuilderExt;
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
-use keyhole_domain::manager_file;
 use keyhole_terminal::failure::Failure;
 use keyhole_terminal::text::time;
 use keyhole_wire::tls::{ConnectError, Exporter, LiveTls};
@@ -410,9 +410,13 @@ impl Context {
 
     /// Connects to the context's managers, and uses the first one that accepts requests.
     pub(crate) async fn connect(&self) -> Result<(Channel, Exporter), Failure> {
-        let connection = connection::manager_over_tls(&self.addresses(), &self.unexpired_tls()?)
-            .await
-            .map_err(|errors| self.no_manager_available(&errors, &self.moving_advice()))?;
+        let tls = self.unexpired_tls()?;
+        let connection = match self.followed_node() {
+            Some(node) => self.connect_through_node(&node, &tls).await?,
+            None => connection::manager_over_tls(&self.addresses(), &tls)
+                .await
+                .map_err(|errors| self.no_manager_available(&errors, &self.moving_advice()))?,
+        };
         self.save_managers(&connection.managers);
         Ok((connection.channel, connection.exporter))
     }
@@ -421,11 +425,10 @@ impl Context {
     fn addresses(&self) -> Vec<String> {
         let mut addresses = self.bundle.managers.clone();
         if !self.bundle.managers_given
-            && let Ok(text) = fs::read_to_string(manager_file::path(&self.node_socket))
-            && let Some(address) = manager_file::address(&text, &self.bundle.cluster)
-            && addresses.iter().all(|known| known != address)
+            && let Some(address) = self.manager_of_node()
+            && !addresses.contains(&address)
         {
-            addresses.push(address.to_owned());
+            addresses.push(address);
         }
         addresses
     }

@@ -182,7 +182,9 @@ impl RotatorRunArgs {
         if self.prepare_unit {
             return unit::prepare(&self.files, &config);
         }
-        let cluster = RotatorClient::new(global, self.files.operator)?.renewing();
+        let cluster = RotatorClient::new(global, self.files.operator)?;
+        cluster.wait_for_node().await?;
+        let cluster = cluster.renewing();
         cluster.list().await.map_err(Failure::new)?;
         let secrets = config.names().join(" ");
         tracing::info!(secrets, "ready");

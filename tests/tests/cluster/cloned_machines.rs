@@ -5,7 +5,7 @@ use std::process::Command;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
-use keyhole_tests::{Cluster, Node, NodeOptions, TestEnv, wait};
+use keyhole_tests::{Cluster, Daemon, Node, NodeOptions, TestEnv, wait};
 use rustix::process::Signal;
 
 /// The lifetime of a certificate in this test.
@@ -144,4 +144,34 @@ fn a_refused_recovery_does_not_let_the_copy_vote() {
         assert!(output.stderr.contains("may still have a quorum"), "{}", output.stderr);
     }
     assert!(managers[2].fails_to_start().contains("must not vote again"));
+}
+
+#[test]
+#[ignore = "needs root"]
+fn the_rotator_of_a_copy_waits_until_a_manager_accepts_its_node() {
+    let cluster = Cluster::start();
+    let mut node = cluster.node();
+    cluster.ok(["service", "create", "web"]);
+    drop(node.task("web"));
+    let copy = start_clone(&cluster, &node);
+    let test_env = cluster.test_env();
+    let [file, operator] =
+        ["rotator.toml", "operator"].map(|name| test_env.dir().join(name).display().to_string());
+    std::fs::write(&file, "[db]\nsource = \"postgres\"\nbridge = \"none\"\n").unwrap();
+    cluster.ok(["operator", "create", "rotator", "--role=rotator", "--out", &operator]);
+    let args = |verb| ["rotator", verb, "--file", &file, "--operator", &operator];
+    node.ok(args("ls"));
+    assert!(copy.keyhole(args("ls")).stderr.contains("may be a copy"));
+
+    let rotator = Daemon::start(test_env, "rotator", copy.command(args("run")));
+    wait::until("its reason", || {
+        Some(rotator.log()).filter(|log| log.contains("may be a copy")).ok_or_else(|| rotator.log())
+    });
+    assert!(!cluster.ok(["audit", "changes"]).contains("operator.renew"));
+    node.stop(Signal::KILL);
+    wait::until_within(3 * wait::DEFAULT_TIMEOUT, "the rotator", || match rotator.log() {
+        log if log.contains("ready") => Ok(()),
+        log => Err(log),
+    });
+    assert!(cluster.ok(["audit", "changes"]).contains("operator.renew"));
 }

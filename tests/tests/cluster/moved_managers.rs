@@ -72,3 +72,26 @@ fn a_lost_address_is_a_problem_and_one_behind_nat_is_none() {
     let status = ok("keyhole status --format json");
     assert!(!status.contains("has lost"), "{status}");
 }
+
+#[test]
+#[ignore = "needs root"]
+fn a_rotator_that_starts_before_its_node_waits_unless_the_node_was_removed() {
+    let mut machines = Machines::default();
+    let mut ok = |command: &str| machines.ok("manager-1", command);
+    ok("keyhole cluster init && keyhole operator create rotator --role rotator --out operator");
+    ok(r#"printf '[db]\nsource = "postgres"\nbridge = "none"\n' > rotator.toml"#);
+    let files = "--file rotator.toml --operator operator";
+    // This is what a boot leaves of the node.
+    let stop = "systemctl stop keyhole-node.timer keyhole-credentials.socket keyhole-node && \
+        rm /run/keyhole/node.{manager,member}";
+
+    ok(&format!("keyhole node update --availability drain manager-1 && {stop}"));
+    ok(&format!("systemd-run -d -u early keyhole rotator run {files}"));
+    ok("eventually 'journalctl -u early | grep \"no manager has accepted\"'");
+    ok("systemctl start keyhole-node && eventually 'journalctl -u early | grep ready'");
+
+    ok(&format!("{stop} && ! keyhole rotator ls {files}"));
+    ok("cp operator fixed && keyhole rotator update --operator fixed --managers localhost:7070");
+    ok("keyhole rotator ls --file rotator.toml --operator fixed");
+    ok(&format!("keyhole node rm --force manager-1 && keyhole rotator ls {files}"));
+}

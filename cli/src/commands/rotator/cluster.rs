@@ -16,7 +16,7 @@ use keyhole_rotator::contract::{NewCredential, RunNumber};
 use keyhole_rotator::work::{ManagerError, Managers};
 use keyhole_terminal::failure::Failure;
 use tokio::sync::Mutex;
-use tokio::time::{Instant, timeout};
+use tokio::time::{Instant, sleep, timeout};
 use tonic::{Code, Status};
 
 /// The certificate of a running rotator is renewed at least once in this time.
@@ -25,6 +25,7 @@ const MAX_RENEWAL_INTERVAL: Duration = Duration::from_secs(6 * 60 * 60);
 const LOGIN_INTERVAL: Duration = Duration::from_secs(20 * 60);
 /// The time between two heartbeats.
 pub(super) const REPORT_INTERVAL: Duration = Duration::from_secs(5);
+const NODE_POLL_INTERVAL: Duration = Duration::from_secs(1);
 /// After this time, the rotator tries another manager.
 const RESPONSE_TIMEOUT: Duration = Duration::from_secs(20);
 
@@ -53,6 +54,21 @@ impl RotatorClient {
         let renew_at = Instant::now() + MAX_RENEWAL_INTERVAL;
         let connection = Mutex::new(Connection { manager: None, renew_at });
         Ok(Self { global: global.clone(), operator, connection })
+    }
+
+    /// At a boot, the rotator may start before a manager has accepted its machine's node.
+    pub(super) async fn wait_for_node(&self) -> Result<(), Failure> {
+        let Some(path) = &self.operator else { return Ok(()) };
+        let mut is_logged = false;
+        while Context::for_rotator(path, &self.global)?.awaits_node()
+            && let Err(error) = self.connect().await
+        {
+            if !std::mem::replace(&mut is_logged, true) {
+                tracing::warn!("{error}");
+            }
+            sleep(NODE_POLL_INTERVAL).await;
+        }
+        Ok(())
     }
 
     /// Renews the rotator's certificate now, and whenever that is due.
