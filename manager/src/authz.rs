@@ -13,8 +13,8 @@ pub(crate) use caller::is_in_operator_group;
 pub use caller::{Caller, LocalPeer, operator_group};
 pub(crate) use subject::OLD_IDENTITY;
 pub use subject::{
-    Denial, MemberManager, MemberNode, OperatorSubject, RaftPeer, RenewalCaller, Subject,
-    UnauthenticatedCaller,
+    Denial, LocalRoot, MemberManager, MemberNode, OperatorSubject, RaftPeer, RenewalCaller,
+    Subject, UnauthenticatedCaller,
 };
 
 use std::ops::Deref;
@@ -172,8 +172,8 @@ macro_rules! act_of {
 /// One type for each action.
 pub mod act {
     use super::{
-        Action, ActionKind, MemberManager, MemberNode, OperatorSubject, RaftPeer, RenewalCaller,
-        UnauthenticatedCaller,
+        Action, ActionKind, LocalRoot, MemberManager, MemberNode, OperatorSubject, RaftPeer,
+        RenewalCaller, UnauthenticatedCaller,
     };
 
     // `true` means that a manager needs the cluster's keys to do these actions.
@@ -247,6 +247,8 @@ pub mod act {
             GetRootCa "ca.root";
         RenewalCaller, true:
             Renew "ca.renew";
+        LocalRoot, true:
+            RenewLocally "ca.renew-locally";
         RaftPeer, false:
             Raft "manager.raft";
         MemberManager, false:

@@ -154,13 +154,8 @@ fn serve(config_fd: RawFd, mounter: MounterCommand) -> Result<(), WorkerError> {
     let store = membership::open_store(&config.data_dir, start_kind)?;
     let _lock = membership::lock(&config.data_dir)?;
     let (runtime, metrics) = start_runtime(&config)?;
-    let joining = membership::load_or_join(
-        &config,
-        &store,
-        start_kind,
-        &inherited.plugins,
-        &inherited.reporter,
-    );
+    let joining =
+        membership::load_or_join(&config, &store, &inherited.plugins, &inherited.reporter);
     let membership = runtime.block_on(joining)?;
     let is_machines_own =
         config.data_dir == NodeConfig::default().data_dir && config.kubernetes.is_none();
@@ -245,6 +240,7 @@ fn serve(config_fd: RawFd, mounter: MounterCommand) -> Result<(), WorkerError> {
         store,
         agent_handle.managers(),
         agent_handle.ca(),
+        config.control_socket.with_file_name("manager.sock"),
     );
 
     // Assemble task control, metrics and the cleanup at shutdown.

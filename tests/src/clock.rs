@@ -15,6 +15,13 @@ pub fn move_clock(command: &mut Command, days: i32) {
     command.env("FAKETIME_DONT_FAKE_MONOTONIC", "1").env("FAKETIME_DISABLE_SHM", "1");
 }
 
+/// Lines for `/etc/default/keyhole` that do the same on a test machine, which has the library's copy at `at`.
+pub fn moved_clock_settings(at: &str, days: i32) -> String {
+    format!(
+        "LD_PRELOAD={at}\nFAKETIME={days:+}d\nFAKETIME_DONT_FAKE_MONOTONIC=1\nFAKETIME_DISABLE_SHM=1\n"
+    )
+}
+
 /// A clock for daemons. The test can change it while the daemons run.
 #[derive(Debug)]
 pub struct Clock {
@@ -73,7 +80,7 @@ impl Clock {
 /// The path of libfaketime's variant for threads. With the other one, a thread can see the clock run
 /// backwards after a change. Debian names the library's directory after the machine's architecture,
 /// so this function looks into all directories.
-fn library() -> PathBuf {
+pub fn library() -> PathBuf {
     let dirs = std::fs::read_dir("/usr/lib").expect("any Linux has it");
     dirs.filter_map(|dir| Some(dir.ok()?.path().join("faketime/libfaketimeMT.so.1")))
         .find(|library| library.exists())

@@ -17,7 +17,7 @@
 mod binary;
 pub mod browser;
 mod cgroup;
-mod clock;
+pub mod clock;
 mod cluster;
 mod command;
 pub mod counters;

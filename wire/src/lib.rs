@@ -11,6 +11,7 @@ pub mod cluster_size;
 pub mod format;
 pub mod http;
 pub mod http2;
+pub mod local_renewal;
 pub mod metrics;
 pub mod oidc;
 pub mod pem;

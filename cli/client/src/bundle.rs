@@ -99,6 +99,12 @@ impl CredentialBundle {
         }
     }
 
+    /// Takes a new certificate for the same key.
+    pub fn set_certificate(&mut self, renewed: &v1::Certificate) {
+        self.certificate = renewed.chain.iter().map(|der| encode("CERTIFICATE", der)).collect();
+        self.ca = renewed.roots.iter().map(|der| encode("CERTIFICATE", der)).collect();
+    }
+
     /// Whether both files trust the same root CAs.
     pub fn has_same_ca(&self, other: &Self) -> bool {
         self.ca == other.ca

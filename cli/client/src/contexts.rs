@@ -454,9 +454,17 @@ impl Context {
             )));
         }
         if expires_at_nanos < now {
+            let last_step = if self.is_rotator {
+                "put the new file in place of the rotator's".to_owned()
+            } else {
+                format!(
+                    "run 'keyhole context rm {0}' and 'keyhole context create {0} --from FILE'",
+                    self.name
+                )
+            };
             return Err(Failure::new(format!(
-                "the certificate of context {} expired {}; ask an administrator to remove operator {} and create it again \
-                 (or is this machine's clock wrong?)",
+                "the certificate of context {} expired {}; ask an administrator to remove operator {} and create it again, \
+                 as 'keyhole status' shows on a manager, and {last_step} (or is this machine's clock wrong?)",
                 self.name,
                 time::until(expires_at_nanos, now).to_lowercase(),
                 self.bundle.operator

@@ -5,13 +5,14 @@
 
 mod add;
 mod cluster;
+mod expired;
 mod list;
 mod stores;
 mod unit;
 
 use std::collections::BTreeMap;
 use std::os::unix::process::CommandExt;
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
 use std::process::{Command, ExitCode};
 use std::sync::Arc;
 
@@ -84,6 +85,15 @@ pub(crate) struct RotatorFiles {
     /// Credentials file of the rotator [default: /etc/keyhole/rotator.operator, if it exists]
     #[arg(long, value_name = "FILE")]
     operator: Option<PathBuf>,
+}
+
+impl RotatorFiles {
+    /// Without a credentials file, the rotator connects as every other command does.
+    fn operator(&self) -> Option<PathBuf> {
+        self.operator
+            .clone()
+            .or_else(|| Path::new(OPERATOR_FILE).exists().then(|| OPERATOR_FILE.into()))
+    }
 }
 
 /// Arguments of `keyhole rotator run`.
@@ -179,10 +189,14 @@ impl RotatorRunArgs {
         value::protect_process()?;
         self.logs.start()?;
         let config = config::read(&self.files.file).map_err(Failure::new)?;
+        let operator = self.files.operator();
+        if let Some(operator) = &operator {
+            expired::renew_as_root(operator).await;
+        }
         if self.prepare_unit {
             return unit::prepare(&self.files, &config);
         }
-        let cluster = RotatorClient::new(global, self.files.operator)?;
+        let cluster = RotatorClient::new(global, &self.files)?;
         cluster.wait_for_node().await?;
         let cluster = cluster.renewing();
         cluster.list().await.map_err(Failure::new)?;
@@ -205,6 +219,7 @@ impl RotatorRunArgs {
         let mut terminate = signal(SignalKind::terminate()).map_err(Failure::new)?;
         tokio::select! {
             () = work => {}
+            failure = expired::until_restart_is_due(operator.as_deref()) => return Err(failure),
             _ = terminate.recv() => {}
         }
         Ok(())
@@ -264,7 +279,7 @@ impl RotatorCheckArgs {
         let config = self.selected_config()?;
         let refusal = if self.in_task { None } else { Some(exec_as_task(global)) };
 
-        let cluster = RotatorClient::new(global, self.files.operator)?;
+        let cluster = RotatorClient::new(global, &self.files)?;
         let mut outcome = Ok(());
         for (name, section) in &config.secrets {
             if self.confirm {
@@ -356,7 +371,7 @@ impl RotatorStopArgs {
                  first"
             )));
         }
-        let cluster = RotatorClient::new(global, self.files.operator)?;
+        let cluster = RotatorClient::new(global, &self.files)?;
         cluster.step(name, Step::SetStopped(true)).await.map_err(Failure::new)?;
         console.line(&format!("{name}: no longer rotated"))
     }

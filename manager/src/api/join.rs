@@ -1,6 +1,8 @@
 //! The gRPC service `Ca`. It gives out the root CA's certificate, and renews other certificates. It
 //! also admits nodes and managers that have a join token.
 
+mod local_renewal;
+
 use std::collections::BTreeSet;
 use std::io;
 use std::sync::Arc;
@@ -118,6 +120,14 @@ impl v1::ca_server::Ca for CaApi {
                 .await?;
         }
         issue_certificate(&self.0, &by, holder, &csr).map(Response::new)
+    }
+
+    async fn renew_locally(
+        &self,
+        request: Request<v1::RenewLocallyRequest>,
+    ) -> Reply<v1::Certificate> {
+        let by = self.0.authorize_latest::<act::RenewLocally, _>(&request).await?;
+        local_renewal::renew(&self.0, &by, request.get_ref()).await.map(Response::new)
     }
 }
 

@@ -126,6 +126,10 @@ impl GrpcServices {
             .max_decoding_message_size(MAX_REQUEST_BYTES)
     }
 
+    fn ca(&self) -> CaServer<CaApi> {
+        CaServer::new(self.ca.clone()).max_decoding_message_size(MAX_JOIN_BYTES)
+    }
+
     /// Serves the TLS port until `stop` completes.
     pub(crate) async fn serve_port(
         self,
@@ -140,10 +144,9 @@ impl GrpcServices {
         let peer = PeerServer::new(self.peer.clone())
             .max_decoding_message_size(MAX_MESSAGE_BYTES)
             .max_encoding_message_size(MAX_MESSAGE_BYTES);
-        let ca = CaServer::new(self.ca.clone()).max_decoding_message_size(MAX_JOIN_BYTES);
         server(&self.requests)
             .layer(MapRequestLayer::new(drop_unauthorized_body))
-            .add_service(ca)
+            .add_service(self.ca())
             .add_service(InterceptedService::new(peer, refuse_old_manager))
             .add_service(dispatch.max_decoding_message_size(MAX_DISPATCH_BYTES))
             .add_service(self.operator())
@@ -158,7 +161,7 @@ impl GrpcServices {
         socket: OperatorSocket,
         stop: StopSignal,
     ) -> Result<(), Error> {
-        serve_socket(&self.requests, self.operator(), socket, stop).await
+        serve_socket(&self.requests, self.operator(), Some(self.ca()), socket, stop).await
     }
 }
 
@@ -172,6 +175,7 @@ pub(crate) async fn serve_locked(api: LockedApi, socket: OperatorSocket) -> Resu
     serve_socket(
         &new_request_durations(),
         OperatorServer::new(OperatorApi::Locked(api)),
+        None,
         socket,
         opened.boxed().shared(),
     )
@@ -196,6 +200,7 @@ pub(crate) async fn refuse_all(
 async fn serve_socket(
     requests: &RequestDurations,
     service: OperatorServer<OperatorApi>,
+    ca: Option<CaServer<CaApi>>,
     socket: OperatorSocket,
     stop: StopSignal,
 ) -> Result<(), Error> {
@@ -207,6 +212,6 @@ async fn serve_socket(
         // connection itself.
         let _ = tokio::time::timeout(LINGER_TIMEOUT, open.wait_until_idle()).await;
     };
-    let server = server(requests).add_service(service);
+    let server = server(requests).add_service(service).add_optional_service(ca);
     server.serve_with_incoming_shutdown(Box::pin(accepted), shutdown).await
 }

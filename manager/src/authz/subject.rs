@@ -357,6 +357,24 @@ impl Subject for RenewalCaller {
     }
 }
 
+/// Root on the machine of a cluster's only manager. It can read the key of the root CA from the disk.
+#[derive(Debug)]
+pub struct LocalRoot(());
+
+impl Subject for LocalRoot {
+    fn admit(caller: &Caller, state: &State, _: Option<ActionKind>) -> Result<Self, Denial> {
+        let reason = match caller {
+            Caller::Local(LocalPeer { uid: 0, .. }) if state.members().len() == 1 => {
+                return Ok(Self(()));
+            }
+            Caller::Local(LocalPeer { uid: 0, .. }) => "this needs a cluster with only one manager",
+            Caller::Remote(peer) if peer.identity.is_none() => return Err(no_certificate()),
+            _ => "only root may do this, on the manager's local socket",
+        };
+        Err(Denial::new(Code::PermissionDenied, reason))
+    }
+}
+
 fn find_node<'a>(identity: &PeerIdentity, state: &'a State) -> Option<&'a Node> {
     if identity.role != Role::Node {
         return None;
@@ -495,6 +513,14 @@ mod tests {
         let peer = PeerInfo { addr, identity: Some(identity), exporter: [0; 32] };
         let admitted = OperatorSubject::admit(&Caller::Remote(Box::new(peer)), &state(), act);
         admitted.err().map(|denied| denied.reason)
+    }
+
+    #[test]
+    fn the_group_keyhole_renews_no_certificate() {
+        for (uid, is_admitted) in [(0, true), (1000, false)] {
+            let peer = LocalPeer { uid, gid: 0, pid: 1, login_uid: None, is_in_group: true };
+            assert_eq!(LocalRoot::admit(&Caller::Local(peer), &state(), None).is_ok(), is_admitted);
+        }
     }
 
     #[test]

@@ -8,6 +8,7 @@
 
 mod apply;
 mod dispatch;
+mod local_renewal;
 mod operator;
 mod operators;
 mod own_ca;

@@ -158,6 +158,7 @@ async fn every_ca_rpc(channel: Channel) -> Vec<(&'static str, Result<(), Status>
             client.exchange_token(v1::ExchangeTokenRequest::default()).await.map(drop),
         ),
         ("renew", client.renew(v1::RenewRequest::default()).await.map(drop)),
+        ("renew_locally", client.renew_locally(v1::RenewLocallyRequest::default()).await.map(drop)),
     ]
 }
 
@@ -177,6 +178,7 @@ impl CallerKind {
     /// Whether this caller may call this RPC, according to promise G23 in docs/reference/guarantees.md.
     fn may(self, service: &str, method: &str) -> bool {
         match (service, self) {
+            ("ca", _) if method == "renew_locally" => false,
             ("ca", _) if method != "renew" => true,
             ("ca" | "dispatch", Self::Node) | ("ca" | "peer", Self::Manager) => true,
             ("operator", Self::Operator(role)) => {
@@ -488,7 +490,15 @@ async fn the_local_socket_serves_operators_and_nobody_joins_by_it() {
     assert_all_admitted(every_operator_rpc(local.clone()).await);
     let mut ca = CaClient::new(local);
     let status = ca.get_root_ca(v1::GetRootCaRequest {}).await.unwrap_err();
-    assert_eq!(status.code(), Code::Unimplemented);
+    assert_eq!(status.code(), Code::Unauthenticated);
+    // The service is there only for the renewal of a single server's certificates.
+    let join = v1::JoinRequest {
+        token: manager.token(false).await,
+        hostname: "alpha".to_owned(),
+        csr: keyhole_wire::tls::certificate::key_and_csr().unwrap().1.into(),
+        ..Default::default()
+    };
+    assert_eq!(ca.join(join).await.unwrap_err().code(), Code::Unauthenticated);
 }
 
 #[tokio::test(flavor = "multi_thread")]

@@ -401,7 +401,7 @@ impl Agent {
     /// Records in the status why there is no stream. The reason is logged only when it changes, or
     /// a long outage would add a line every five seconds.
     fn report_disconnect(&self, error: &AgentError) {
-        // If the node's certificate is too old to be renewed, no manager can help. Then this is the
+        // If the node's certificate is too old to be renewed over the network, then this is the
         // reason to report, not the connection error.
         let text: Arc<str> = match self.membership.check_renewable() {
             Err(too_old) if !error.is_removal() => too_old.to_string().into(),

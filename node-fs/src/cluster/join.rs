@@ -80,8 +80,9 @@ pub enum JoinError {
     )]
     Clock { not_before: u64, not_after: u64, now: u64 },
     #[error(
-        "the certificate of this node expired {days} days ago, and the limit for a renewal is 30 days: \
-         if the clock is right, remove {} and join again with a token", .identity.display()
+        "the certificate of this node expired {days} days ago, and after 30 days only a cluster's \
+         single manager on the same machine renews it: start or unlock that one; otherwise, if the clock \
+         is right, stop the node, remove {}, and join again with a token", .identity.display()
     )]
     TooOld { days: u64, identity: PathBuf },
     /// The certificate in the reply is not valid.

@@ -22,11 +22,10 @@ use crate::tasks::volumes::socket;
 pub(super) async fn load_or_join(
     config: &NodeConfig,
     store: &IdentityStore,
-    start_kind: StartKind,
     plugins: &[UnixListener],
     reporter: &Reporter,
 ) -> Result<Membership, WorkerError> {
-    if let Some(membership) = stored_membership(config, store, start_kind)? {
+    if let Some(membership) = stored_membership(config, store)? {
         return Ok(membership);
     }
     let copies = plugins
@@ -78,12 +77,11 @@ pub(super) fn lock(data_dir: &Path) -> Result<std::fs::File, WorkerError> {
 /// Loads the stored identity. `None` if the node has not joined a cluster yet.
 ///
 /// With a stored identity, a worker starts without asking a manager, because engines and readers
-/// wait for it. [`CertificateRenewal`] renews an expired certificate. But if the certificate is too
-/// old for that, the first worker of a node does not start.
+/// wait for it. [`CertificateRenewal`] renews an expired certificate. Even if it is too old for
+/// that, the node runs: it can say what to do, and container engines would wait for one that has exited.
 fn stored_membership(
     config: &NodeConfig,
     store: &IdentityStore,
-    start_kind: StartKind,
 ) -> Result<Option<Membership>, WorkerError> {
     let Some(mut membership) = Membership::load(store)? else { return Ok(None) };
     if !config.join.is_empty() {
@@ -91,9 +89,6 @@ fn stored_membership(
     }
     if config.kubernetes.is_some() && membership.check_renewable().is_err() {
         return Ok(None);
-    }
-    if start_kind == StartKind::NodeStart {
-        membership.check_renewable()?;
     }
     Ok(Some(membership))
 }
@@ -138,7 +133,7 @@ mod tests {
         concat!(env!("CARGO_MANIFEST_DIR"), "/../tests/fixtures/golden/node.identity");
 
     #[test]
-    fn a_later_worker_calls_no_manager_before_it_serves_however_old_its_certificate_is() {
+    fn a_worker_calls_no_manager_before_it_serves_however_old_its_certificate_is() {
         let dir = tempfile::tempdir().unwrap();
         let store = IdentityStore::open(dir.path()).unwrap();
         std::fs::copy(EXPIRED, store.path()).unwrap();
@@ -151,8 +146,7 @@ mod tests {
         store.save(&stored.identity, &stored.roots, &managers, &[]).unwrap();
 
         let config = NodeConfig { join: managers.to_vec(), ..NodeConfig::default() };
-        let membership =
-            stored_membership(&config, &store, StartKind::WorkerRestart).unwrap().unwrap();
+        let membership = stored_membership(&config, &store).unwrap().unwrap();
         assert_eq!(membership.managers, managers);
         assert_eq!(silent.accept().unwrap_err().kind(), WouldBlock, "nobody called");
     }

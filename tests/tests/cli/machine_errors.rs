@@ -111,11 +111,13 @@ fn reports_a_wrong_clock() {
     let mut machine = Machine::start();
     machine.node.stop(Signal::TERM);
     let test_env = Arc::clone(machine.node.test_env());
-    let mut command = machine.node.start_command();
-    move_clock(&mut command, 40);
-    assert_mentions(&startup_error(&test_env, command), &["expired 39 days ago", "clock"]);
-    // A clock that is behind may be corrected at any moment. So the node serves, and says what it
-    // waits for.
+    // A clock may be corrected at any moment. So the node serves, and says what it waits for.
+    machine.node.set_days(40);
+    machine.node.resume();
+    let trouble = || machine.node.ok(["node", "status", "--format", "{{.Trouble}}"]);
+    machine.wait_until("the node to name its age", || trouble().contains("expired 39 days ago"));
+    assert_mentions(&trouble(), &["clock", "join again"]);
+    machine.node.stop(Signal::TERM);
     machine.node.set_days(-10);
     machine.node.resume();
     let trouble = || machine.node.ok(["node", "status", "--format", "{{.Trouble}}"]);

@@ -453,7 +453,11 @@ fn an_expired_operator_is_a_warning() {
     cluster.set_days(1);
     cluster.restart(Signal::TERM);
     assert!(!cluster.ok(["status", "--format", "json"]).contains("critical"));
-    fixture.run_remedy(&fixture.wait_for_problem("operator_expired", "ENDED ann"));
+    let remedy = fixture.wait_for_problem("operator_expired", "ENDED ann");
+    assert!(remedy.ends_with("ann --role auditor --expiry 1h --out ann.operator"), "{remedy}");
+    for command in remedy.replace("ann.operator", &format!("{file}.new")).split(" && ") {
+        fixture.run_remedy(&command.replace("1h", "90d"));
+    }
     // The node's clock has to follow the manager's.
     fixture.machine.node.stop(Signal::TERM);
     fixture.machine.node.set_days(1);

@@ -5,10 +5,12 @@
 
 use std::fmt;
 use std::sync::Arc;
+use std::time::Duration;
 
 use arc_swap::ArcSwap;
 use parking_lot::Mutex;
 use rustls::client::{Resumption, WebPkiServerVerifier};
+use rustls::pki_types::UnixTime;
 use rustls::server::NoServerSessionStorage;
 use rustls::server::danger::ClientCertVerifier;
 use rustls::sign::SingleCertAndKey;
@@ -16,7 +18,7 @@ use rustls::{ClientConfig, RootCertStore, ServerConfig, version};
 
 use super::trust::{TlsError, root_store};
 use super::verify::{DangerUnverified, GraceVerifier};
-use super::{ALPN, Identity, provider};
+use super::{ALPN, Identity, PeerIdentity, provider};
 
 /// A process's current TLS configuration, shared by all clones. Each new connection uses the latest
 /// certificate and root CAs.
@@ -109,6 +111,13 @@ impl LiveTls {
         let current = self.shared.current.load();
         let server = current.server.clone().ok_or(TlsError::NoIdentity)?;
         Ok((server, Arc::clone(&current.trust.client_verifier)))
+    }
+
+    /// Whether a trusted root CA has issued this client certificate, no matter when it has expired.
+    #[must_use]
+    pub fn has_issued(&self, leaf: &[u8], subject: &PeerIdentity) -> bool {
+        let at = UnixTime::since_unix_epoch(Duration::from_secs(subject.not_after));
+        self.client_verifier().still_trusts(&[leaf.into()], at)
     }
 
     pub(super) fn client_verifier(&self) -> Arc<GraceVerifier> {

@@ -7,7 +7,6 @@ use keyhole_client::bundle::CredentialBundle;
 use keyhole_client::contexts::Context;
 use keyhole_client::manager::{ManagerClient, object_request, renew_certificate};
 use keyhole_client::options::global::GlobalOptions;
-use keyhole_client::rotator::OPERATOR_FILE;
 use keyhole_client::seal::SealPurpose;
 use keyhole_domain::SecretName;
 use keyhole_proto::v1;
@@ -18,6 +17,8 @@ use keyhole_terminal::failure::Failure;
 use tokio::sync::Mutex;
 use tokio::time::{Instant, sleep, timeout};
 use tonic::{Code, Status};
+
+use super::RotatorFiles;
 
 /// The certificate of a running rotator is renewed at least once in this time.
 const MAX_RENEWAL_INTERVAL: Duration = Duration::from_secs(6 * 60 * 60);
@@ -43,11 +44,8 @@ struct Connection {
 }
 
 impl RotatorClient {
-    /// Uses the credentials file of the rotator. Without such a file, the rotator connects as every
-    /// other command does.
-    pub(super) fn new(global: &GlobalOptions, operator: Option<PathBuf>) -> Result<Self, Failure> {
-        let operator =
-            operator.or_else(|| Path::new(OPERATOR_FILE).exists().then(|| OPERATOR_FILE.into()));
+    pub(super) fn new(global: &GlobalOptions, files: &RotatorFiles) -> Result<Self, Failure> {
+        let operator = files.operator();
         if let Some(path) = &operator {
             CredentialBundle::read(path)?;
         }

@@ -57,7 +57,7 @@ pub(super) async fn run(
         _ => &WITH_STORES,
     };
     let listing = Listing::new(columns, options)?;
-    let cluster = RotatorClient::new(global, files.operator.clone())?;
+    let cluster = RotatorClient::new(global, files)?;
     let rotations = fetch_rotations(&cluster, &sections).await?;
 
     let now = console.now();

@@ -14,7 +14,7 @@ use tonic::Status;
 use super::backup::MAX_RECIPIENTS;
 use super::managers::voter_addresses;
 use crate::api::operator_copies;
-use crate::authz::{Authorized, AuthorizedOperator, act};
+use crate::authz::{Authorized, AuthorizedCaller, act};
 use crate::background::root_ca::wait_for_current_certificate;
 use crate::backup::BackupEncryption;
 use crate::ca::{self, CertificateHolder, ca_number_for_authority, issue_until};
@@ -164,9 +164,9 @@ pub(super) async fn renew(
 ///
 /// Call this only after the command that creates or renews the operator. If the root CA changes
 /// later, the replicated state then knows that this operator needs another certificate.
-fn issue_certificate(
+pub(in crate::api) fn issue_certificate(
     manager: &Manager,
-    by: &AuthorizedOperator,
+    by: &AuthorizedCaller,
     id: NodeId,
     csr: &[u8],
 ) -> Reply<v1::OperatorCertificate> {

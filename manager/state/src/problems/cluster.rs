@@ -1,6 +1,6 @@
 //! Cluster-wide problems: quorum, managers, certificates, backups and the quota.
 
-use keyhole_domain::{AUTOMATIC_LEVEL, NEWEST_LEVEL, first_release};
+use keyhole_domain::{AUTOMATIC_LEVEL, NEWEST_LEVEL, first_release, shell_quote, time_argument};
 
 use super::{
     ClusterFacts, Collector, DAY_NANOS, HOUR_NANOS, ManagerFacts, Outage, Problem, ProblemKind,
@@ -160,7 +160,10 @@ impl Collector<'_> {
             let expiry = state.access_expiry(operator, self.facts.now);
             let warning_nanos = expiry_warning_nanos(operator.seconds.saturating_mul(SECOND_NANOS));
             let (detail, command) = if self.has_expired(expiry) {
-                ("remove this operator, and create it again", format!("keyhole operator rm {name}"))
+                (
+                    "it needs a new credentials file in place of its old one, from",
+                    recreate_command(operator),
+                )
             } else if operator.role == Role::Rotator && !self.expires_within(warning_nanos, expiry)
             {
                 // A running rotator gets a new root CA by itself, within hours.
@@ -373,4 +376,25 @@ impl Collector<'_> {
             self.add(Problem::new(ProblemKind::Shred, "", text, command));
         }
     }
+}
+
+/// Creates an operator again, with its role, scope and lifetime.
+fn recreate_command(Operator { name, role, scope, recipients, seconds, .. }: &Operator) -> String {
+    let mut options = vec![format!("--role {role}")];
+    for (option, patterns) in [("secrets", scope.secrets()), ("services", scope.services())] {
+        options.extend(
+            patterns
+                .iter()
+                .map(|pattern| format!("--{option} {}", shell_quote(&pattern.to_string()))),
+        );
+    }
+    options.extend(
+        recipients.iter().map(|recipient| format!("--recipient {}", shell_quote(recipient))),
+    );
+    options
+        .push(format!("--expiry {}", time_argument(u32::try_from(*seconds).unwrap_or(u32::MAX))));
+    format!(
+        "keyhole operator rm {name} && keyhole operator create {name} {} --out {name}.operator",
+        options.join(" ")
+    )
 }

@@ -91,8 +91,9 @@ impl Collector<'_> {
             ),
             _ if self.has_to_rejoin(node) => (
                 "is offline, and has to rejoin, because its last known certificate is too old to \
-                 renew; for the steps, run on that node",
-                "keyhole node status".to_owned(),
+                 renew; on that machine, run 'systemctl stop keyhole-credentials.socket keyhole-node' \
+                 and 'rm /var/lib/keyhole/node/identity', and join with the token from",
+                "keyhole cluster join-token node".to_owned(),
             ),
             _ if node.shut_down_at.is_some() && !node.is_in_kubernetes() => {
                 symptom = Some(Symptom::MachineOffline(node.hostname.clone()));

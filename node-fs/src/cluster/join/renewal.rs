@@ -1,15 +1,20 @@
 //! Renews the node's certificate after 50 to 80 % of its life, without a restart. If the cluster
 //! has a new root CA, the certificate is renewed earlier.
 
+use std::path::PathBuf;
 use std::time::Duration;
 
 use keyhole_proto::v1;
 use keyhole_proto::v1::ca_client::CaClient;
+use keyhole_secmem::SecretBytes;
+use keyhole_wire::local_renewal::renew_locally;
 use keyhole_wire::tls::certificate::{BACKDATE_INTERVAL, key_and_csr};
 use keyhole_wire::tls::{PeerIdentity, connect};
 use tokio::sync::watch;
 
-use super::{IdentityStore, IssuedCertificate, JoinError, Membership, now, status_error};
+use super::{
+    IdentityStore, IssuedCertificate, JoinError, Membership, StoreError, now, status_error,
+};
 
 /// The longest sleep between two readings of the clock, which somebody may set meanwhile.
 const CHECK_INTERVAL: Duration = Duration::from_secs(10);
@@ -31,6 +36,8 @@ pub struct CertificateRenewal {
     managers: watch::Receiver<Vec<String>>,
     /// The id of the root CA's key. It is empty until the agent knows the id.
     ca: watch::Receiver<Vec<u8>>,
+    /// Where this machine's manager listens, if it has one.
+    manager_socket: PathBuf,
 }
 
 impl CertificateRenewal {
@@ -39,8 +46,9 @@ impl CertificateRenewal {
         store: IdentityStore,
         managers: watch::Receiver<Vec<String>>,
         ca: watch::Receiver<Vec<u8>>,
+        manager_socket: PathBuf,
     ) -> Self {
-        Self { membership, store, managers, ca }
+        Self { membership, store, managers, ca, manager_socket }
     }
 
     /// Renews the certificate whenever a renewal is due. Does not return as long as the node has an
@@ -89,9 +97,7 @@ impl CertificateRenewal {
                 Err(error) => {
                     let pause = match self.membership.check_renewable() {
                         Ok(()) => retry_after(&subject, now()),
-                        // By this machine's clock, the certificate is too old to be renewed. But
-                        // the clock may be wrong, and somebody may set it right. So check again
-                        // soon.
+                        // The clock may be wrong, or this machine's manager may still be starting.
                         Err(_too_old) => CHECK_INTERVAL,
                     };
                     tracing::warn!(%error, "cannot renew the node's certificate; retrying");
@@ -121,15 +127,27 @@ impl CertificateRenewal {
         for addr in &managers {
             result = renew_once(addr, &self.membership, &self.store).await;
             if result.is_ok() {
-                break;
+                return result;
             }
+        }
+        if self.membership.check_renewable().is_err() && self.manager_socket.exists() {
+            return self.renew_locally().await;
         }
         result
     }
+
+    /// A cluster's only manager renews the node of its own machine after any time.
+    async fn renew_locally(&self) -> Result<(), JoinError> {
+        let Some(identity) = self.membership.tls.identity() else { return Ok(()) };
+        let addr = self.manager_socket.display().to_string();
+        let renewed = renew_locally(&self.manager_socket, &identity).await;
+        let reply = renewed.map_err(|status| status_error(&addr, &status))?;
+        let key = SecretBytes::copy_and_wipe(&mut identity.key().as_slice().to_vec());
+        adopt(&addr, reply, key.map_err(StoreError::from)?, &self.membership, &self.store)
+    }
 }
 
-/// Gets a new certificate from the manager at `addr`. Stores this certificate, and uses it from now
-/// on.
+/// Gets a new certificate from the manager at `addr`.
 async fn renew_once(
     addr: &str,
     membership: &Membership,
@@ -142,6 +160,17 @@ async fn renew_once(
         .await
         .map_err(|status| status_error(addr, &status))?
         .into_inner();
+    adopt(addr, reply, key, membership, store)
+}
+
+/// Stores a new certificate, and uses it from now on.
+fn adopt(
+    addr: &str,
+    reply: v1::Certificate,
+    key: SecretBytes,
+    membership: &Membership,
+    store: &IdentityStore,
+) -> Result<(), JoinError> {
     let issued = IssuedCertificate::new(addr, reply, key, membership.tls.roots())?;
     let found = issued.identity.subject().id.clone();
     if found != membership.node.as_str() {
