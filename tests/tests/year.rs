@@ -16,6 +16,7 @@ mod judge;
 mod login;
 mod plan;
 mod remains;
+mod single_server;
 mod site;
 
 use std::panic::{AssertUnwindSafe, catch_unwind};

@@ -12,7 +12,7 @@ use super::guides::{self, COMPOSE, scope_of};
 use super::host::Host;
 use super::login::Login;
 use super::site::{Release, Site};
-use super::{RECOVERY_TIMEOUT, advice, judge};
+use super::{RECOVERY_TIMEOUT, advice, judge, single_server};
 use crate::cluster::linearizability::Rng;
 
 pub(super) struct EventKind {
@@ -56,6 +56,8 @@ pub(super) const OTHER_EVENTS: &[EventKind] = &[
     EventKind { name: "docker-restart", variants: &["shop"], run: restart_docker },
     EventKind { name: "new-manager", variants: &["manager"], run: replace_manager },
     EventKind { name: "new-ca", variants: &["cluster"], run: replace_ca },
+    EventKind { name: "snapshot", variants: &["fresh", "old"], run: single_server::boot_snapshot },
+    EventKind { name: "long-pause", variants: &["35", "120"], run: single_server::stay_off },
 ];
 
 const WAIT: &str = "--wait=read --wait-timeout 5m";

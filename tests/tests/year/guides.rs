@@ -56,6 +56,7 @@ pub(super) fn set_up(site: &Site) {
         scope.spawn(|| set_up_web(site));
         scope.spawn(|| set_up_proxy(site));
         scope.spawn(|| set_up_shop(site));
+        scope.spawn(|| set_up_single_server(site));
     });
     site.log("the site runs the previous release");
 }
@@ -190,9 +191,7 @@ fn set_up_proxy(site: &Site) {
 }
 
 /// The Compose guide's project, with Miniflux as its image `shop`.
-fn set_up_shop(site: &Site) {
-    let host = join_node(site, "shop");
-    create_context(site, &host, "prod", "deploy --role admin");
+fn install_shop(host: &Host) {
     host.share("databases", include_bytes!("../../images/databases"));
     host.share("applications", include_bytes!("../../images/applications"));
     host.ok("engine && bash /tmp/test/databases import && bash /tmp/test/applications");
@@ -205,14 +204,33 @@ fn set_up_shop(site: &Site) {
         "/srv/shop/compose.override.yaml",
         include_str!("../../fixtures/year/compose.override.yaml"),
     );
+}
+
+fn set_up_shop(site: &Site) {
+    let host = join_node(site, "shop");
+    create_context(site, &host, "prod", "deploy --role admin");
+    install_shop(&host);
     // The database's machine has the first rotator, so `up` says how to allow a second one.
     site.laptop.until(HAS_DB);
     let refusal = host.run(&format!("{COMPOSE} up -d")).stdout;
     host.ok(refusal.rsplit_once("run: ").expect(&refusal).1);
+    start_shop(site, &host);
+}
+
+/// A second shop, on a machine that is a cluster of its own.
+fn set_up_single_server(site: &Site) {
+    let host = site.create_host("single", Release::Previous);
+    host.ok(&format!("keyhole cluster init --advertise {}:7070", host.address));
+    install_shop(&host);
+    start_shop(site, &host);
+    site.adopt(&host);
+}
+
+fn start_shop(site: &Site, host: &Host) {
     host.ok(&format!("{COMPOSE} up -d"));
     // This page queries the database.
     let url = format!("http://{}:8080/healthcheck", host.address);
-    site.clients.poll(&site.laptop, &scope_of(&host), &url);
+    site.clients.poll(&site.laptop, &scope_of(host), &url);
 }
 
 /// Follows `operate/upgrade.md`, and then takes up the features of the new release.

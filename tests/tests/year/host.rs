@@ -29,22 +29,34 @@ pub(super) struct Host {
 impl Host {
     /// Boots a new Debian without Keyhole. Without a `hub`, it gets the bridge for all others.
     pub(super) fn create(name: &str, number: usize, hub: Option<&Self>) -> Arc<Self> {
+        let host = Self::with_empty_disk(name, number);
+        host.power_on(hub);
+        host.with_system(|system| system.ok("mkdir /home/reader"));
+        host.ok(&format!("hostname {name} && hostname >/etc/hostname"));
+        host.ok(&format!("echo {} {name} >>/etc/hosts", host.address));
+        host.until("systemctl is-system-running | grep -x 'running\\|degraded' || ! systemctl list-jobs | grep -q start");
+        host
+    }
+
+    fn with_empty_disk(name: &str, number: usize) -> Arc<Self> {
         let test_env = TestEnv::new();
-        let host = Arc::new(Self {
+        Arc::new(Self {
             name: name.to_owned(),
             address: format!("10.0.0.{number}"),
             number,
             system: Mutex::default(),
             disk: test_env.small_disk("disk", DISK_MIB),
             test_env,
-        });
-        host.power_on(hub);
-        host.share("functions", include_bytes!("../../fixtures/manual/functions.sh"));
-        host.with_system(|system| system.ok("mkdir /home/reader"));
-        host.ok(&format!("hostname {name} && hostname >/etc/hostname"));
-        host.ok(&format!("echo {} {name} >>/etc/hosts", host.address));
-        host.until("systemctl is-system-running | grep -x 'running\\|degraded' || ! systemctl list-jobs | grep -q start");
-        host
+        })
+    }
+
+    /// A machine with another address and a copy of this one's disk. Both are off.
+    pub(super) fn snapshot(&self, number: usize) -> Arc<Self> {
+        let copy = Self::with_empty_disk(&self.name, number);
+        let mut cp = Command::new("cp");
+        cp.arg("-a").arg(self.disk().join(".")).arg(copy.disk());
+        assert!(cp.status().unwrap().success());
+        copy
     }
 
     pub(super) fn role(&self) -> &str {
@@ -77,6 +89,8 @@ impl Host {
             }),
             None => system.attach_to_bridge(&system, &number),
         }
+        let functions = include_bytes!("../../fixtures/manual/functions.sh");
+        fs::write(system.dir().join("functions"), functions).unwrap();
         *self.system.lock().unwrap() = Some(system);
     }
 

@@ -21,7 +21,7 @@ pub(super) struct Login {
 impl Login {
     pub(super) fn new(host: Arc<Host>, url: &str) -> Self {
         let psql = match host.role() {
-            "shop" => "docker exec shop-db-1 psql -U shop",
+            "shop" | "single" => "docker exec shop-db-1 psql -U shop",
             // `runuser` and `su` would log their command line, with the URL.
             _ => "setpriv --reuid postgres env -C / psql",
         };
