@@ -31,7 +31,6 @@ use futures::future::LocalBoxFuture;
 use keyhole_secmem::harden;
 use keyhole_state::State;
 use keyhole_wire::metrics::MetricsServer;
-use keyhole_wire::seal::ReceiverKeyPair;
 use tokio::runtime::Runtime;
 use tokio::signal::unix::{Signal, SignalKind, signal};
 use tokio::sync::watch;
@@ -63,6 +62,7 @@ use crate::background::value_keys::maintain_value_keys;
 use crate::background::wrapped_key::{TestedWrappedKeys, maintain_wrapped_key};
 use crate::manager::Manager;
 use crate::raft::{RaftHandle, reconcile_membership, resign_when_stalled};
+use crate::seal::InputKey;
 use crate::store::Store;
 use init::{OpenedStore, announce_address, ensure_not_duplicate};
 use locked::UnlockedStore;
@@ -337,7 +337,7 @@ fn spawn_background_tasks(
 
 fn assemble(opened: OpenedStore) -> Result<Arc<Manager>, StartError> {
     let input =
-        ReceiverKeyPair::generate().map_err(|e| StartError::system("generate the input key", e))?;
+        InputKey::generate().map_err(|e| StartError::system("generate the input key", e))?;
     let OpenedStore { replica, keyring, own, audit, tls, kubernetes, .. } = opened;
     Ok(Arc::new(Manager::new(own, replica, audit, keyring, input, tls, kubernetes)))
 }

@@ -1,4 +1,4 @@
-//! The cluster's root CA, the certificates that it issues, and the join tokens. In this module, the
+//! The cluster's root CA, and the certificates that it issues. In this module, the
 //! *root* is the certificate of the root CA. It is generated here or imported by an operator. A
 //! *leaf* is the certificate of a machine or an operator.
 //!
@@ -9,12 +9,10 @@ pub(crate) mod certificate_record;
 pub mod decoders;
 mod imported;
 pub(crate) mod successor;
-pub(crate) mod token;
 
 pub use imported::ImportError;
 pub(crate) use imported::ImportedCa;
 pub(crate) use successor::{former_ca, new_ca, new_ca_from};
-pub(crate) use token::{current_token, new_token};
 
 use keyhole_domain::{ClusterId, LoginSubject, NodeId};
 use keyhole_secmem::{LockError, SecretBytes};
@@ -23,14 +21,12 @@ use keyhole_wire::tls::certificate::{
     CertificateError, add_login, backdated, ca_params, csr_public_key, leaf_params,
 };
 use keyhole_wire::tls::{Role, RootError, ca_subject, key_id};
-use rcgen::{
-    BasicConstraints, IsCa, Issuer, KeyIdMethod, KeyPair, PKCS_ECDSA_P256_SHA256, SigningKey,
-};
-use rustls::pki_types::{CertificateDer, PrivatePkcs8KeyDer};
+use rcgen::{BasicConstraints, IsCa, Issuer, KeyIdMethod, KeyPair, PKCS_ECDSA_P256_SHA256};
+use rustls::pki_types::CertificateDer;
 use x509_parser::prelude::{FromDer, X509Certificate};
 
 use crate::clock;
-use crate::seal::{KeyPurpose, KeyringError, MemberKey};
+use crate::seal::{CaKey, Keyring, KeyringError};
 
 /// The shortest lifetime of a leaf certificate, in seconds. Only tests need such a short lifetime.
 pub const MIN_CERTIFICATE_SECONDS: u64 = 10;
@@ -116,23 +112,25 @@ pub struct RootCa<'a> {
     pub key: &'a SecretBytes,
 }
 
-/// Creates a cross certificate for the new root `new`, signed by the key of the previous root
-/// `former`. With it, machines that trust only the previous root also accept the new root. It is
+/// Creates a cross certificate for the new root `new`, signed by the key of the previous root.
+/// With it, machines that trust only the previous root also accept the new root. It is
 /// valid until `until` (Unix seconds), but not longer than the previous root.
 pub(crate) fn cross_sign(
     cluster: &ClusterId,
     new: RootCa<'_>,
-    former: RootCa<'_>,
+    former_certificate: &[u8],
+    former_key: &CaKey,
     until: u64,
 ) -> Result<Vec<u8>, CaError> {
-    let (from, to) = validity(former.certificate);
+    let (from, to) = validity(former_certificate);
     let mut params = ca_params(cluster, from, until.min(to))?;
     params.distinguished_name = ca_subject(new.certificate)?;
     params.key_identifier_method = KeyIdMethod::PreSpecified(key_id(new.certificate));
     // Do not limit the length of chains. After further changes of the root, a chain may have
     // several cross certificates, each from one root to the next.
     params.is_ca = IsCa::Ca(BasicConstraints::Unconstrained);
-    let signed = params.signed_by(&key_pair(new.key)?, &issuer(former.certificate, former.key)?)?;
+    let signed =
+        params.signed_by(&CaKey::from_pkcs8(new.key)?, &issuer(former_certificate, former_key)?)?;
     Ok(signed.der().to_vec())
 }
 
@@ -170,19 +168,19 @@ pub(crate) struct CertificateHolder {
 /// as the cluster's settings say.
 pub(crate) fn issue(
     cluster: &Cluster,
-    own: &MemberKey,
+    keyring: &Keyring,
     holder: CertificateHolder,
     csr: &[u8],
 ) -> Result<Vec<u8>, CaError> {
     let not_after = clock::unix_seconds().saturating_add(cluster.certificate_seconds);
-    issue_until(cluster, own, holder, csr, not_after, None)
+    issue_until(cluster, keyring, holder, csr, not_after, None)
 }
 
 /// As [`issue`], but the leaf certificate is valid until `not_after` (Unix seconds). It never outlives
 /// the root certificate.
 pub(crate) fn issue_until(
     cluster: &Cluster,
-    own: &MemberKey,
+    keyring: &Keyring,
     holder: CertificateHolder,
     csr: &[u8],
     not_after: u64,
@@ -196,22 +194,13 @@ pub(crate) fn issue_until(
     if let Some(login) = login {
         add_login(&mut params, login);
     }
-    let key = own.open(&cluster.id, KeyPurpose::Ca, &cluster.ca_key)?;
+    let key = keyring.ca_key(cluster)?;
     let issuer = issuer(&cluster.ca_certificate, &key)?;
     Ok(params.signed_by(&public_key, &issuer)?.der().to_vec())
 }
 
-fn key_pair(key: &SecretBytes) -> Result<KeyPair, CaError> {
-    let der = PrivatePkcs8KeyDer::from(key.as_slice());
-    Ok(KeyPair::try_from(&der)?)
-}
-
-fn issuer(
-    certificate: &[u8],
-    key: &SecretBytes,
-) -> Result<Issuer<'static, impl SigningKey>, CaError> {
-    let certificate = CertificateDer::from(certificate.to_vec());
-    Ok(Issuer::from_ca_cert_der(&certificate, key_pair(key)?)?)
+fn issuer<'a>(certificate: &[u8], key: &'a CaKey) -> Result<Issuer<'static, &'a CaKey>, CaError> {
+    Ok(Issuer::from_ca_cert_der(&CertificateDer::from(certificate), key)?)
 }
 
 #[cfg(test)]

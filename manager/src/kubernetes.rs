@@ -48,6 +48,9 @@ pub(crate) struct TokenHolder {
     pub(crate) machine_uid: String,
 }
 
+/// The proof that Kubernetes has vouched for a pod with the managers' service account.
+pub(crate) struct ManagerPod(());
+
 /// Why a token proves nothing.
 #[derive(Debug, thiserror::Error)]
 pub(crate) enum TokenError {
@@ -140,6 +143,11 @@ impl KubernetesApi {
             "-node" => Some(TokenRole::Worker),
             _ => None,
         }
+    }
+
+    /// `None` unless the holder has the managers' service account.
+    pub(crate) fn manager_pod(&self, holder: &TokenHolder) -> Option<ManagerPod> {
+        (self.join_role(&holder.pod) == Some(TokenRole::Manager)).then_some(ManagerPod(()))
     }
 
     /// Identifies the holder of a token. Its audience must be Keyhole, and its pod must still exist.

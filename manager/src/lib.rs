@@ -10,9 +10,7 @@ pub mod audit;
 mod audit_query;
 pub mod authz;
 mod background;
-pub mod backup;
 pub mod ca;
-mod certificates;
 mod clock;
 pub mod key_file;
 pub mod kubernetes;
@@ -32,6 +30,6 @@ pub mod unlock;
 mod values;
 
 // Tests call this with any bytes.
-pub use certificates::certificate_expiry;
 pub use keyhole_state::problems;
 pub use keyhole_store::{self as store, codec, keys};
+pub use seal::certificate_expiry;

@@ -12,10 +12,8 @@ use std::time::Duration;
 use keyhole_domain::{ClusterId, NodeId, Revision, Selection, Timestamp, min_level};
 use keyhole_proto::v1;
 use keyhole_proto::v1::peer_client::PeerClient;
-use keyhole_secmem::Key32;
 use keyhole_state::problems::Problem;
 use keyhole_state::{Actor, Cluster, Command, Envelope, Outcome, Rejection, ScopedState, State};
-use keyhole_wire::seal::ReceiverKeyPair;
 use keyhole_wire::tls::{Connections, LiveTls, Role, SelectedConnections};
 use parking_lot::{Mutex, MutexGuard};
 use tokio::sync::broadcast::Receiver;
@@ -36,7 +34,7 @@ use crate::raft::{
     SnapshotData, Stall, StateChange, StateDigest, unavailable,
 };
 use crate::rotators::RotatorReports;
-use crate::seal::Keyring;
+use crate::seal::{InputKey, Keyring};
 use crate::sessions::NodeSessions;
 use crate::store::LogPosition;
 use crate::{clock, status};
@@ -71,8 +69,7 @@ pub struct OwnIdentity {
 pub struct Manager {
     pub(crate) own: OwnIdentity,
     pub(crate) keyring: Keyring,
-    /// The key pair to which operators seal values. It is generated at each start and never stored.
-    pub(crate) input_key: ReceiverKeyPair,
+    pub(crate) input_key: InputKey,
     pub(crate) sessions: NodeSessions,
     pub(crate) poller: NodePoller,
     pub(crate) rotators: RotatorReports,
@@ -138,7 +135,7 @@ impl Manager {
         replica: RaftHandle,
         audit: Arc<AuditLog>,
         keyring: Keyring,
-        input_key: ReceiverKeyPair,
+        input_key: InputKey,
         tls: LiveTls,
         kubernetes: Option<KubernetesApi>,
     ) -> Self {
@@ -207,7 +204,7 @@ impl Manager {
         {
             *login_uid = None;
         }
-        let via = self.keyring.member_key().member();
+        let via = self.own.member;
         let envelope = Envelope { at, actor, via, command };
         // Reject a forbidden command early. This saves a log entry, and the audit log rate-limits
         // such refusals. The state checks the command again when it is applied.
@@ -237,7 +234,7 @@ impl Manager {
         commands: Vec<Command>,
     ) -> Result<Vec<Command>, CommandRefusal> {
         let at = clock::now();
-        let via = self.keyring.member_key().member();
+        let via = self.own.member;
         let envelopes: Vec<Envelope> = commands
             .into_iter()
             .map(|command| Envelope { at, actor: by.actor().clone(), via, command })
@@ -526,15 +523,6 @@ impl Manager {
         _by: &Authorized<act::Backup>,
     ) -> Result<(LogPosition, SnapshotData), Status> {
         self.replica.rows().await.map_err(|error| status::internal("cannot read the state", error))
-    }
-
-    /// The current epoch and its key, under which new values are sealed.
-    pub(crate) fn value_key(&self, cluster: &Cluster) -> Result<(u32, Arc<Key32>), Status> {
-        let key = self
-            .keyring
-            .key(cluster, cluster.epoch)
-            .map_err(|e| status::internal("cannot use the keyring", e))?;
-        Ok((cluster.epoch, key))
     }
 
     /// Closes the connections whose certificates are no longer trusted, and returns how many were

@@ -1,52 +1,37 @@
-//! Opens the values that operators send, and seals and opens the values in the Raft log.
-//!
-//! Invariant: a value is in plaintext only in locked memory.
+//! Gives handlers the values that operators send and those in the Raft log, as [`OpaqueValue`]s.
 
 use std::fmt::Display;
-use std::sync::Arc;
 
 use keyhole_domain::{
-    ClusterId, SecretId, Timestamp, ValueKey, ValueLenError, Version, check_value_len, min_level,
+    SecretId, Timestamp, ValueKey, ValueLenError, Version, check_value_len, min_level,
 };
 use keyhole_proto::v1;
-use keyhole_secmem::{Key32, SecretBytes};
 use keyhole_state::{Rejection, SealedValue, State};
-use keyhole_wire::seal::SealInfo;
 use tokio::runtime::{Handle, RuntimeFlavor};
 use tokio::task::block_in_place;
 use tonic::Status;
 
 use crate::authz::{AuthorizedCaller, AuthorizedOperator};
 use crate::manager::Manager;
-use crate::seal::{InputOpener, InputPurpose, input_aad, input_info, open_value, seal_value};
+use crate::seal::{InputOpener, InputPurpose, OpaqueValue, SealingKey, input_info};
 use crate::status::{internal, invalid, rejected};
 
 type Reply<T> = Result<T, Status>;
 
 /// The key with which new values are sealed for the Raft log.
-pub(crate) struct SealingKey {
-    cluster: ClusterId,
-    epoch: u32,
-    key: Arc<Key32>,
+pub(crate) fn sealing_key(manager: &Manager, by: &AuthorizedCaller) -> Reply<SealingKey> {
+    manager.view_cluster(by, |_, cluster| {
+        manager.keyring.sealing_key(cluster).map_err(|e| internal("cannot use the keyring", e))
+    })
 }
 
-impl SealingKey {
-    pub(crate) fn current(manager: &Manager, by: &AuthorizedCaller) -> Reply<Self> {
-        manager.view_cluster(by, |_, cluster| {
-            let (epoch, key) = manager.value_key(cluster)?;
-            Ok(Self { cluster: cluster.id, epoch, key })
-        })
-    }
-
-    pub(crate) fn seal(
-        &self,
-        value_key: ValueKey,
-        value: SecretBytes,
-        expires_at: Option<Timestamp>,
-    ) -> Reply<SealedValue> {
-        seal_value(&self.key, self.epoch, &self.cluster, value_key, value, expires_at)
-            .map_err(|error| internal("cannot encrypt the value", error))
-    }
+pub(crate) fn seal_for_log(
+    key: &SealingKey,
+    id: ValueKey,
+    value: OpaqueValue,
+    expires_at: Option<Timestamp>,
+) -> Reply<SealedValue> {
+    key.seal(id, value, expires_at).map_err(|error| internal("cannot encrypt the value", error))
 }
 
 /// Opens a value that an operator has sent, and checks its length. `name` is the name of the
@@ -57,9 +42,9 @@ pub(crate) fn open_sent(
     name: &str,
     input: Option<&v1::SealedInput>,
     empty: EmptyValue,
-) -> Reply<SecretBytes> {
+) -> Reply<OpaqueValue> {
     let input = input.ok_or_else(|| invalid(format!("secret {name}: no value was sent")))?;
-    let opened = opener.open(&input_aad(operation, name), input).map_err(|error| {
+    let opened = opener.open_value(operation, name, input).map_err(|error| {
         Status::failed_precondition(format!(
             "cannot decrypt the value sent for secret {name} ({error}); if the manager has just \
              restarted, run the command again"
@@ -97,9 +82,14 @@ impl EmptyValue {
     }
 }
 
-/// The HPKE info that binds sent values to this manager and to the caller's connection.
-pub(crate) fn seal_info(manager: &Manager, by: &AuthorizedOperator) -> SealInfo {
-    input_info(&manager.own.cluster, manager.own.manager.as_str(), by.subject().exporter())
+/// Opens only what was sealed to this manager, on the caller's connection.
+pub(crate) fn input_opener<'a>(manager: &'a Manager, by: &AuthorizedOperator) -> InputOpener<'a> {
+    let own = &manager.own;
+    manager.input_key.opener(input_info(
+        &own.cluster,
+        own.manager.as_str(),
+        by.subject().exporter(),
+    ))
 }
 
 /// Runs work that may take seconds, while other threads answer heartbeats and requests.
@@ -116,7 +106,7 @@ pub(crate) fn stored_value(
     by: &AuthorizedCaller,
     secret: SecretId,
     version: Version,
-) -> Reply<Option<SecretBytes>> {
+) -> Reply<Option<OpaqueValue>> {
     let sealed = manager
         .view(by, |state| Some(state.secrets().get(&secret)?.versions.get(version)?.value.clone()));
     sealed.map(|sealed| open_stored(manager, by, ValueKey { secret, version }, &sealed)).transpose()
@@ -128,13 +118,12 @@ pub(crate) fn open_stored(
     by: &AuthorizedCaller,
     value_key: ValueKey,
     sealed: &SealedValue,
-) -> Reply<SecretBytes> {
+) -> Reply<OpaqueValue> {
     let internal_error = |error: &dyn Display| internal("cannot decrypt a stored value", error);
-    let (cluster, key) = manager.view_cluster(by, |_, cluster| {
-        Ok((cluster.id, manager.keyring.key(cluster, sealed.epoch)))
+    let key = manager.view_cluster(by, |_, cluster| {
+        manager.keyring.opening_key(cluster, sealed).map_err(|error| internal_error(&error))
     })?;
-    let key = key.map_err(|error| internal_error(&error))?;
-    open_value(&key, &cluster, value_key, sealed).map_err(|error| internal_error(&error))
+    key.open(value_key, sealed).map_err(|error| internal_error(&error))
 }
 
 /// Whether a stored version equals `value`. A pruned version equals nothing.
@@ -142,7 +131,7 @@ pub(crate) fn is_stored_as(
     manager: &Manager,
     by: &AuthorizedOperator,
     key: ValueKey,
-    value: &SecretBytes,
+    value: &OpaqueValue,
 ) -> Reply<bool> {
     Ok(stored_value(manager, by, key.secret, key.version)?.is_some_and(|stored| stored == *value))
 }

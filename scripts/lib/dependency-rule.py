@@ -62,9 +62,11 @@ LAYERS["manager"] = [
     {"background"},
     {"rollouts", "values"},
     {"audit_query", "manager", "node_poller", "node_reports", "peer_reports", "rotators", "sessions"},
-    {"authz", "backup"},
+    {"ca"},
+    {"seal"},
+    {"authz"},
     {"raft", "audit"},
-    {"ca", "certificates", "seal", "key_file", "kubernetes", "labels", "oidc", "status", "clock", "unlock"},
+    {"key_file", "kubernetes", "labels", "oidc", "status", "clock", "unlock"},
 ]
 LAYERS["node-fs"] = [
     {"worker", "config", "metrics"},

@@ -16,7 +16,7 @@ use keyhole_domain::{Pod, Revision, ServiceId, TaskId, min_level};
 use keyhole_proto::v1;
 use keyhole_state::{Command, LookupIntent, Outcome, Rejection, State};
 use keyhole_wire::format;
-use keyhole_wire::seal::{ReceiverPublicKey, StreamSealer};
+use keyhole_wire::seal::ReceiverPublicKey;
 use keyhole_wire::tls::certificate::BACKDATE_INTERVAL;
 use tokio::sync::mpsc;
 use tokio_stream::wrappers::ReceiverStream;
@@ -30,7 +30,7 @@ use crate::codec::{revision_in, revision_out};
 use crate::kubernetes::TokenHolder;
 use crate::manager::Manager;
 use crate::peer_reports;
-use crate::seal::stream_info;
+use crate::seal::NodeSealer;
 use crate::sessions::Peer;
 use crate::status::{internal, invalid, rejected};
 use stream::{NodeStream, record_level};
@@ -201,10 +201,8 @@ async fn open_stream(
     refuse_old_key(manager, &by)?;
     record_certificate(manager, &by).await?;
 
-    let identity = &manager.own;
-    let exporter = by.subject().exporter();
-    let info = stream_info(&identity.cluster, identity.manager.as_str(), node.as_str(), exporter);
-    let (sealer, enc) = StreamSealer::new(&key, &info).map_err(invalid)?;
+    let own = &manager.own;
+    let (sealer, enc) = NodeSealer::new(&by, &own.cluster, own.manager, &key).map_err(invalid)?;
     let peer =
         Peer { address: by.subject().address().to_owned(), version, level, run: request.run };
     let session = manager.sessions.open(node, peer, last);

@@ -22,13 +22,13 @@ use super::login;
 use crate::authz::{Action, Authorized, AuthorizedCaller, act};
 use crate::background::node_expiry::return_if_expired;
 use crate::background::root_ca::wait_for_current_certificate;
-use crate::ca::{CaError, CertificateHolder, ca_number_for_authority, issue, token};
+use crate::ca::{CaError, CertificateHolder, ca_number_for_authority, issue};
 use crate::clock;
 use crate::kubernetes::{self, KubernetesApi, TokenError};
 use crate::manager::{CommandRefusal, MAX_PROPOSE_ATTEMPTS, Manager, entropy};
 use crate::peer_reports::ClusterSessions;
 use crate::raft::UNREACHABLE_AFTER;
-use crate::seal::seal_keys_for;
+use crate::seal::{KeyHolderProof, VerifiedToken};
 use crate::status::{internal, invalid};
 
 /// How long a joining manager may take to accept a connection.
@@ -145,33 +145,39 @@ async fn join(
             admit_pod(manager, by, api, &request).await?
         }
         _ => {
-            let (role, terms) = check_join_token(manager, by, request.token)?;
-            Admission { role, hostname: request.hostname, machine: None, terms }
+            let (token, terms) = check_join_token(manager, by, request.token)?;
+            Admission {
+                as_manager: KeyHolderProof::by_token(&token),
+                hostname: request.hostname,
+                machine: None,
+                terms,
+            }
         }
     };
 
     // Only a joining manager sends a seal key. If a manager sends a worker token, refuse the
     // request. Otherwise the manager would be registered as a node that never connects.
     let is_node = request.seal_key.is_empty();
-    match (admission.role, is_node) {
-        (TokenRole::Worker, false) => Err(Status::permission_denied(
+    match (&admission.as_manager, is_node) {
+        (None, false) => Err(Status::permission_denied(
             "the token is for nodes; get a token for managers with 'keyhole cluster join-token manager'",
         )),
-        (TokenRole::Manager, true) => Err(Status::permission_denied(
+        (Some(_), true) => Err(Status::permission_denied(
             "the token is for managers; get a token for nodes with 'keyhole cluster join-token \
              node'",
         )),
-        (TokenRole::Worker, true) => {
+        (None, true) => {
             let (id, warning) = add_node(manager, by, admission).await?;
             let holder = CertificateHolder { id, role: Role::Node };
             Ok(v1::Certificate { warning, ..issue_certificate(manager, by, holder, &request.csr)? })
         }
-        (TokenRole::Manager, false) => {
+        (Some(proof), false) => {
             check_manager_level(manager, by, level)?;
             let seal_key = <[u8; 32]>::try_from(request.seal_key.as_ref())
                 .map_err(|_| invalid("the X25519 key of a joining manager must have 32 bytes"))?;
             let member =
-                add_member(manager, by, &admission.hostname, &request.address, seal_key).await?;
+                add_member(manager, by, proof, &admission.hostname, &request.address, seal_key)
+                    .await?;
             let holder = CertificateHolder { id: member.node, role: Role::Manager };
             let issued = issue_certificate(manager, by, holder, &request.csr)?;
             Ok(v1::Certificate { member: member.id, ..issued })
@@ -202,6 +208,7 @@ fn check_manager_level(
 async fn add_member(
     manager: &Manager,
     by: &Authorized<act::Join>,
+    proof: &KeyHolderProof,
     hostname: &str,
     address: &str,
     seal_key: [u8; 32],
@@ -222,7 +229,9 @@ async fn add_member(
                 seal_key,
                 voter: true,
             };
-            let keys = seal_keys_for(cluster, manager.keyring.member_key(), &member)
+            let keys = manager
+                .keyring
+                .seal_keys_for(cluster, &member, proof)
                 .map_err(|e| internal("cannot seal the cluster's keys", e))?;
             Ok((member, keys))
         })?;
@@ -322,7 +331,8 @@ fn check_hostname(text: &str) -> Result<(), Status> {
 
 /// The identity that a token grants to its holder.
 struct Admission {
-    role: TokenRole,
+    /// `None` for a node.
+    as_manager: Option<KeyHolderProof>,
     hostname: String,
     /// The uid of the machine in Kubernetes.
     machine: Option<String>,
@@ -347,14 +357,15 @@ async fn admit_pod(
     })?;
     let is_node = request.seal_key.is_empty();
     match (api.join_role(&holder.pod), is_node) {
-        (Some(role @ TokenRole::Worker), true) => Ok(Admission {
-            role,
+        (Some(TokenRole::Worker), true) => Ok(Admission {
+            as_manager: None,
             hostname: holder.machine_name,
             machine: Some(holder.machine_uid),
             terms: None,
         }),
-        (Some(role @ TokenRole::Manager), false) => {
-            Ok(Admission { role, hostname: holder.pod.name, machine: None, terms: None })
+        (Some(TokenRole::Manager), false) => {
+            let as_manager = api.manager_pod(&holder).as_ref().map(KeyHolderProof::by_pod);
+            Ok(Admission { as_manager, hostname: holder.pod.name, machine: None, terms: None })
         }
         _ => Err(refuse(format!(
             "the service account {} may not join as a {}",
@@ -364,12 +375,12 @@ async fn admit_pod(
     }
 }
 
-/// Returns the role and the terms of a join token. A refusal is written to the audit log.
+/// Checks a join token, and also returns its terms. A refusal is written to the audit log.
 fn check_join_token(
     manager: &Manager,
     by: &Authorized<act::Join>,
     text: String,
-) -> Result<(TokenRole, Option<JoinTerms>), Status> {
+) -> Result<(VerifiedToken, Option<JoinTerms>), Status> {
     let text = zeroize::Zeroizing::new(text);
     let refuse = |reason: &str| {
         manager.audit.record_refusal(by.actor(), act::Join::NAME, reason);
@@ -380,15 +391,21 @@ fn check_join_token(
         Err(error) => return refuse(&error.to_string()),
     };
     let (is_ours, verified) = manager.view_cluster(by, |_, cluster| {
-        let verified = token::verify_token(cluster, &token, &manager.keyring)
+        let verified = manager
+            .keyring
+            .verify_token(cluster, &token)
             .map_err(|error| internal("cannot check the join token", error))?;
         Ok((token.pins(&cluster.ca_certificate), verified))
     })?;
     match (is_ours, verified) {
-        (_, Some((_, Some(expiry)))) if u64::from(expiry) < clock::unix_seconds() => {
+        (_, Some(verified))
+            if verified.expiry.is_some_and(|expiry| u64::from(expiry) < clock::unix_seconds()) =>
+        {
             refuse("the join token has expired; get another with 'keyhole cluster join-token'")
         }
-        (true, Some((role, _))) => Ok((role, Some(token.terms).filter(|terms| !terms.is_empty()))),
+        (true, Some(verified)) => {
+            Ok((verified, Some(token.terms).filter(|terms| !terms.is_empty())))
+        }
         (true, None) => refuse(
             "the join token is not valid (any more); get the current one with 'keyhole cluster join-token node' (or \
              'manager') and the options of the old one",
@@ -441,13 +458,10 @@ fn issue_certificate(
     csr: &[u8],
 ) -> Result<v1::Certificate, Status> {
     manager.view_cluster(by, |state, cluster| {
-        let leaf =
-            issue(cluster, manager.keyring.member_key(), holder, csr).map_err(
-                |error| match error {
-                    CaError::Certificate(error) => invalid(error),
-                    error => internal("cannot issue a certificate", error),
-                },
-            )?;
+        let leaf = issue(cluster, &manager.keyring, holder, csr).map_err(|error| match error {
+            CaError::Certificate(error) => invalid(error),
+            error => internal("cannot issue a certificate", error),
+        })?;
         let mut chain = vec![leaf];
         if holder.role == Role::Manager {
             // Nodes and operators that have not renewed yet trust only a previous root CA.

@@ -81,15 +81,9 @@ pub(super) async fn exchange(
     let holder = CertificateHolder { id: operator.id, role: Role::Operator };
     let expiry = clock::unix_seconds() + claims.session_lifetime(request.is_interactive).as_secs();
     let reply = manager.view_cluster(by, |state, cluster| {
-        let leaf = issue_until(
-            cluster,
-            manager.keyring.member_key(),
-            holder,
-            &request.csr,
-            expiry,
-            Some(&subject),
-        )
-        .map_err(|error| internal("cannot issue a certificate", error))?;
+        let leaf =
+            issue_until(cluster, &manager.keyring, holder, &request.csr, expiry, Some(&subject))
+                .map_err(|error| internal("cannot issue a certificate", error))?;
         Ok(certificate_reply(state, cluster, &operator, leaf))
     })?;
 

@@ -49,9 +49,8 @@ pub(super) async fn log_in(
     let holder = CertificateHolder { id: operator.id, role: Role::Operator };
     let expiry = clock::unix_seconds().saturating_add(operator.seconds);
     manager.view_cluster(by, |_, cluster| {
-        let leaf =
-            issue_until(cluster, manager.keyring.member_key(), holder, &request.csr, expiry, None)
-                .map_err(|error| internal("cannot issue a certificate", error))?;
+        let leaf = issue_until(cluster, &manager.keyring, holder, &request.csr, expiry, None)
+            .map_err(|error| internal("cannot issue a certificate", error))?;
         Ok(v1::Certificate {
             id: operator.id.to_string(),
             cluster: cluster.id.to_string(),

@@ -15,9 +15,6 @@ use crate::audit::AuditLog;
 use crate::raft::{LogEvent, LogObserver};
 use crate::store::Store;
 
-/// The name of this manager's HPKE key in the manager's store.
-pub(super) const MEMBER_KEY: &str = "member hpke key";
-
 /// Fails if the data directory is not empty. Only the key file, `lost+found` and the remains of an
 /// interrupted initialisation are allowed in it.
 pub(super) fn ensure_empty(dir: &Path, kek: &Path) -> Result<(), StartError> {

@@ -12,17 +12,13 @@ use std::sync::Arc;
 use std::time::{Duration, UNIX_EPOCH};
 
 use keyhole_domain::{ClusterId, NEWEST_LEVEL, NodeId};
-use keyhole_secmem::{Key32, SecretBytes};
-use keyhole_state::{
-    Actor, Cluster, ClusterChange, Command, Envelope, InitCluster, Member, State, TokenRole,
-};
-use keyhole_wire::seal::ReceiverKeyPair;
+use keyhole_state::{Actor, Cluster, ClusterChange, Command, Envelope, InitCluster, Member, State};
 use keyhole_wire::tls::{Identity, LiveTls, Timeouts, connect_manager};
 use tokio::sync::watch;
 use tokio::time::timeout;
 
 use super::data_dir::{
-    MEMBER_KEY, audit_observer, dir_error, ensure_empty, open_audit_log, own_hostname, random,
+    audit_observer, dir_error, ensure_empty, open_audit_log, own_hostname, random,
 };
 use super::join::{self, JoinOutcome};
 use super::restore::ensure_previous_cluster_stopped;
@@ -35,7 +31,9 @@ use crate::keys::Kek;
 use crate::kubernetes::KubernetesApi;
 use crate::manager::OwnIdentity;
 use crate::raft::{Peer, Peers, ProposeError, RaftHandle, StartOptions};
-use crate::seal::{KeyPurpose, Keyring, MemberKey, seal_key_for_members};
+use crate::seal::{
+    KeyPurpose, Keyring, MemberKey, MemberKeyError, first_value_key, seal_key_for_members,
+};
 use crate::store::{Store, StoreError, StoreIdentity};
 use crate::{ca, clock};
 
@@ -255,7 +253,7 @@ async fn establish_identity(
     }
 
     if let Some(JoinOutcome { pair, credentials, .. }) = joined {
-        store_member_key(replica, &pair).await?;
+        pair.store(replica).await.map_err(member_key_error)?;
         store_certificate(replica, &credentials.identity, &credentials.roots).await?;
     }
     let record = replica.store().local_get(OWN_CERTIFICATE)?;
@@ -277,14 +275,14 @@ async fn establish_identity(
         return Err(half_initialised(config));
     }
 
-    let pair = load_or_create_member_key(replica).await?;
-    let seal_key = *pair.public().as_bytes();
-    let keyring = Keyring::new(MemberKey::new(own.member, pair));
+    let pair = MemberKey::load_or_create(replica).await.map_err(member_key_error)?;
+    let seal_key = pair.public();
+    let keyring = Keyring::new(own.member, pair);
     if own.member == FIRST_MEMBER {
         bootstrap(config, replica, &own, seal_key).await?;
     }
     replica.read(check_clock)?;
-    let tls = load_tls(replica, &own, keyring.member_key(), credentials).await?;
+    let tls = load_tls(replica, &own, &keyring, credentials).await?;
     Ok((own, keyring, tls))
 }
 
@@ -351,7 +349,7 @@ async fn bootstrap(
 async fn load_tls(
     replica: &RaftHandle,
     own: &OwnIdentity,
-    key: &MemberKey,
+    keyring: &Keyring,
     credentials: Option<ManagerCredentials>,
 ) -> Result<LiveTls, StartError> {
     let issued = replica.read(|state| {
@@ -360,7 +358,7 @@ async fn load_tls(
             return None;
         }
         let cluster = state.cluster()?;
-        let issued = issue_own_identity(cluster, key, own);
+        let issued = issue_own_identity(cluster, keyring, own);
         Some(issued.map(|identity| (identity, cluster.roots(clock::now()))))
     });
     let (identity, roots) = match (issued, credentials) {
@@ -390,25 +388,11 @@ fn default_advertise_address(bound: SocketAddr) -> String {
     }
 }
 
-/// This manager's HPKE key pair. A cluster's first manager generates it at its first start.
-async fn load_or_create_member_key(replica: &RaftHandle) -> Result<ReceiverKeyPair, StartError> {
-    let lock_error =
-        |e: keyhole_secmem::LockError| StartError::system("generate this member's key", e);
-    if let Some(record) = replica.store().local_get(MEMBER_KEY)? {
-        let key = Key32::from_secret(&record).map_err(lock_error)?.ok_or_else(|| {
-            StartError::system("use this member's key", "it is not 32 bytes long")
-        })?;
-        return Ok(ReceiverKeyPair::from_secret(key));
+fn member_key_error(error: MemberKeyError) -> StartError {
+    match error {
+        MemberKeyError::Store(error) => error.into(),
+        error => StartError::system("use this member's key", error),
     }
-    let pair = ReceiverKeyPair::generate().map_err(lock_error)?;
-    store_member_key(replica, &pair).await?;
-    Ok(pair)
-}
-
-async fn store_member_key(replica: &RaftHandle, pair: &ReceiverKeyPair) -> Result<(), StartError> {
-    let copy =
-        pair.secret().to_secret().map_err(|e| StartError::system("store this member's key", e))?;
-    Ok(replica.local_put(MEMBER_KEY, Some(copy)).await?)
 }
 
 /// Creates the cluster, by proposing its first command.
@@ -433,9 +417,6 @@ fn init_command(
     seal_key: [u8; 32],
 ) -> Result<InitCluster, StartError> {
     let (root, ca_key) = ca::new_root(&own.cluster, None).map_err(StartError::key_generation)?;
-    let value_key = Key32::generate().map_err(StartError::key_generation)?;
-    let copy = value_key.to_secret().map_err(StartError::key_generation)?;
-    let value_key = Arc::new(value_key);
     let member = Member {
         id: own.member,
         node: own.manager,
@@ -444,18 +425,15 @@ fn init_command(
         seal_key,
         voter: true,
     };
-    let seal = |purpose, key: &SecretBytes| {
-        seal_key_for_members(&own.cluster, purpose, key, [&member])
-            .map_err(StartError::key_generation)
-    };
-    let token =
-        |role| ca::new_token(&root, role, 1, value_key.clone()).map_err(StartError::key_generation);
+    let ca_key = seal_key_for_members(&own.cluster, KeyPurpose::Ca, &ca_key, [&member]);
+    let value_key =
+        first_value_key(own.cluster, &root, &member).map_err(StartError::key_generation)?;
     Ok(InitCluster {
         id: own.cluster,
-        ca_key: seal(KeyPurpose::Ca, &ca_key)?,
-        value_key: seal(KeyPurpose::Keyring(1), &copy)?,
-        worker_token: token(TokenRole::Worker)?,
-        manager_token: token(TokenRole::Manager)?,
+        ca_key: ca_key.map_err(StartError::key_generation)?,
+        value_key: value_key.key,
+        worker_token: value_key.worker_token,
+        manager_token: value_key.manager_token,
         certificate_seconds: config.cert_expiry.as_secs(),
         ca_certificate: root,
         member,

@@ -10,7 +10,6 @@ use std::time::Duration;
 
 use keyhole_proto::v1;
 use keyhole_proto::v1::ca_client::CaClient;
-use keyhole_wire::seal::ReceiverKeyPair;
 use keyhole_wire::tls::certificate::key_and_csr;
 use keyhole_wire::tls::{Identity, LiveTls, Role, connect, connect_unverified};
 use keyhole_wire::token::JoinToken;
@@ -18,6 +17,7 @@ use zeroize::Zeroizing;
 
 use super::{JoinManager, StartError};
 use crate::ca::certificate_record::ManagerCredentials;
+use crate::seal::MemberKey;
 use crate::store::StoreIdentity;
 
 /// How long the cluster may take to admit a manager. A majority of the managers has to agree.
@@ -28,7 +28,7 @@ const ADMISSION_TIMEOUT: Duration = Duration::from_secs(20);
 pub(super) struct JoinOutcome {
     pub(super) identity: StoreIdentity,
     /// The manager's own HPKE key pair.
-    pub(super) pair: ReceiverKeyPair,
+    pub(super) pair: MemberKey,
     pub(super) credentials: ManagerCredentials,
 }
 
@@ -60,12 +60,12 @@ pub(super) async fn join_with(
     let tls = LiveTls::new(None, vec![root.clone()]).map_err(|e| join_error(&e))?;
     let (channel, _) = connect(peer_address, &tls).await.map_err(|e| join_error(&e))?;
     let (key, csr) = key_and_csr().map_err(|e| join_error(&e))?;
-    let pair = ReceiverKeyPair::generate().map_err(|e| join_error(&e))?;
+    let pair = MemberKey::generate().map_err(|e| join_error(&e))?;
     let request = v1::JoinRequest {
         token: token.to_owned(),
         csr: csr.into(),
         hostname: hostname.to_owned(),
-        seal_key: pair.public().as_bytes().to_vec().into(),
+        seal_key: pair.public().to_vec().into(),
         address: address.to_owned(),
     };
     let mut ca = CaClient::new(channel);

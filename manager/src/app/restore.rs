@@ -3,35 +3,31 @@
 //!
 //! Invariant: the store is put into the data directory last. Before that, the whole backup was
 //! checked, and the audit log has a line about the restore. If anything fails, the directory is left
-//! as it was. A value is in plaintext only in locked memory, and only until it is sealed again.
+//! as it was.
 
 use std::collections::BTreeMap;
 use std::fs::{self, DirBuilder, File};
 use std::io;
 use std::os::unix::fs::DirBuilderExt;
 use std::path::{Path, PathBuf};
-use std::sync::Arc;
 
 use futures::future::join_all;
 use keyhole_audit::{Event, EventDraft};
-use keyhole_domain::{ClusterId, NodeId, SecretId, Timestamp, ValueKey, Version};
+use keyhole_domain::{ClusterId, NodeId, SecretId, Timestamp, Version};
 use keyhole_secmem::{Key32, SecretBytes};
-use keyhole_state::{
-    Command, Envelope, Member, NewStoreKeys, RenewalReason, Restoration, Row, State, TokenRole,
-};
-use keyhole_wire::seal::ReceiverKeyPair;
+use keyhole_state::{Command, Envelope, Member, NewStoreKeys, RenewalReason, Restoration, State};
 use keyhole_wire::tls::claimed_cluster;
 
 use super::StartError;
-use super::data_dir::{MEMBER_KEY, dir_error, ensure_empty, own_hostname, process_actor, random};
+use super::data_dir::{dir_error, ensure_empty, own_hostname, process_actor, random};
 use super::force::CONNECT_TIMEOUT;
 use crate::audit::{AuditCloseError, AuditConfig, AuditLog, ChainHead, files};
 use crate::background::next_start::LOST_AUTOLOCK;
 use crate::background::store_keys::UNLOCK_KEY;
-use crate::backup::{BackupError, BackupKey, BackupReader};
 use crate::keys::Kek;
-use crate::raft::{RaftHandle, write_first_generation};
-use crate::seal::{KeyPurpose, open_value, seal_key_for_members, seal_value};
+use crate::raft::RaftHandle;
+use crate::seal::backup::{BackupError, BackupKey, BackupReader, RestoredKeys};
+use crate::seal::{KeyPurpose, MemberKey, seal_key_for_members};
 use crate::store::{self, Dir, LogPosition, SealedFor, Store, StoreIdentity};
 use crate::unlock::FirstUnlockKey;
 use crate::{ca, clock};
@@ -161,7 +157,7 @@ struct PreparedRestore {
     state: State,
     at: LogPosition,
     member: Member,
-    pair: ReceiverKeyPair,
+    pair: MemberKey,
     /// The audit log's records of the restore.
     records: Vec<Event>,
     /// The addresses of the managers in the backup, one on each line.
@@ -180,13 +176,13 @@ impl PreparedRestore {
         let opened = File::open(file).map_err(|e| backup_error(BackupError::Io(e)))?;
         let reader =
             BackupReader::open(io::BufReader::new(opened), unlock).map_err(backup_error)?;
-        let (mut state, keys) = read_backup(reader).map_err(backup_error)?;
+        let (mut state, keys) = reader.restore().map_err(backup_error)?;
         let managers = state.members().values();
         let previous_addresses =
             managers.flat_map(|manager| [manager.address.as_str(), "\n"]).collect();
         let had_autolock =
             state.cluster().is_some_and(|cluster| cluster.store_keys.unlock.is_some());
-        let pair = ReceiverKeyPair::generate().map_err(StartError::key_generation)?;
+        let pair = MemberKey::generate().map_err(StartError::key_generation)?;
         let (member, restoration) = restoration(&state, &keys, &pair).map_err(backup_error)?;
         let mut commands = vec![Command::Restore(Box::new(restoration))];
         if let Some((key, cluster)) = autolock.zip(state.cluster()) {
@@ -246,68 +242,11 @@ fn check_empty(dir: &Path, kek: &Path) -> Result<(), RestoreError> {
     })
 }
 
-/// What a backup has in addition to the replicated state. `value_key` is new, and all values are
-/// sealed again under it.
-struct RestoreKeys {
-    header: keyhole_proto::v1::BackupHeader,
-    ca_key: SecretBytes,
-    epoch: u32,
-    value_key: Arc<Key32>,
-}
-
-/// Reads the whole backup. Each value is sealed again under the new key as soon as it was read.
-fn read_backup(
-    mut reader: BackupReader<impl io::Read>,
-) -> Result<(State, RestoreKeys), BackupError> {
-    let header = reader.header().clone();
-    let cluster: ClusterId =
-        header.cluster.parse().map_err(|e| BackupError::Damaged(format!("cluster: {e}")))?;
-    let epoch = header.epochs.iter().max().map_or(1, |last| last + 1);
-    let value_key = Arc::new(Key32::generate()?);
-    let mut rows = Vec::new();
-    while let Some(mut batch) = reader.next_rows(rows.len() as u64)? {
-        for row in &mut batch {
-            reseal(row, &reader, &cluster, epoch, &value_key)?;
-        }
-        rows.append(&mut batch);
-    }
-    let ca_key = SecretBytes::concat(&[reader.ca_key().as_slice()])?;
-    let state = State::from_rows(header.index, rows);
-    Ok((state, RestoreKeys { header, ca_key, epoch, value_key }))
-}
-
-fn reseal(
-    row: &mut Row,
-    reader: &BackupReader<impl io::Read>,
-    cluster: &ClusterId,
-    epoch: u32,
-    key: &Key32,
-) -> Result<(), BackupError> {
-    let (value_id, stored) = match row {
-        Row::Version(id, version, record) => {
-            (ValueKey { secret: *id, version: *version }, &mut record.value)
-        }
-        Row::Template(template) => (
-            ValueKey { secret: template.secret, version: keyhole_domain::Version::TEMPLATE },
-            &mut template.text,
-        ),
-        _ => return Ok(()),
-    };
-    let old = reader
-        .value_key(stored.epoch)
-        .ok_or_else(|| BackupError::damaged(format!("no key of epoch {}", stored.epoch)))?;
-    let value = open_value(old, cluster, value_id, stored).map_err(BackupError::damaged)?;
-    let sealed = seal_value(key, epoch, cluster, value_id, value, stored.expires_at)
-        .map_err(BackupError::damaged)?;
-    *stored = Arc::new(sealed);
-    Ok(())
-}
-
 /// Everything that is new after a restore: the manager, the CA, the value key and the join tokens.
 fn restoration(
     state: &State,
-    keys: &RestoreKeys,
-    pair: &ReceiverKeyPair,
+    keys: &RestoredKeys,
+    pair: &MemberKey,
 ) -> Result<(Member, Restoration), BackupError> {
     let cluster = state.cluster().ok_or_else(|| BackupError::damaged("it has no cluster"))?;
     let member = Member {
@@ -316,27 +255,22 @@ fn restoration(
         hostname: own_hostname(),
         // The manager finds and reports its address when it starts.
         address: String::new(),
-        seal_key: *pair.public().as_bytes(),
+        seal_key: pair.public(),
         voter: true,
     };
     let (root, ca_key) = ca::new_root(&cluster.id, None).map_err(BackupError::damaged)?;
     let former =
         ca::former_ca(cluster, ca::RootCa { certificate: &root, key: &ca_key }, &keys.ca_key)
             .map_err(BackupError::damaged)?;
-    let value_key = keys.value_key.to_secret()?;
-    let seal = |purpose, key: &SecretBytes| {
-        seal_key_for_members(&cluster.id, purpose, key, [&member]).map_err(BackupError::damaged)
-    };
-    let token = |role| {
-        ca::new_token(&root, role, keys.epoch, keys.value_key.clone()).map_err(BackupError::damaged)
-    };
+    let value_key = keys.seal_value_key(&root, &member)?;
     let restoration = Restoration {
-        ca_key: seal(KeyPurpose::Ca, &ca_key)?,
+        ca_key: seal_key_for_members(&cluster.id, KeyPurpose::Ca, &ca_key, [&member])
+            .map_err(BackupError::damaged)?,
         former,
-        epoch: keys.epoch,
-        value_key: seal(KeyPurpose::Keyring(keys.epoch), &value_key)?,
-        worker_token: token(TokenRole::Worker)?,
-        manager_token: token(TokenRole::Manager)?,
+        epoch: value_key.epoch,
+        value_key: value_key.key,
+        worker_token: value_key.worker_token,
+        manager_token: value_key.manager_token,
         member: member.clone(),
         ca_certificate: root,
     };
@@ -364,18 +298,15 @@ fn write_store(
         }
     };
     let draft = Store::first_draft(Dir::lock(&options.data_dir)?, identity, &kek, sealed_for)?;
-    let key = pair.secret().to_secret().map_err(StartError::key_generation)?;
     let previous_addresses =
         SecretBytes::copy_and_wipe(&mut previous_addresses.clone().into_bytes());
-    let mut local_secrets = vec![
-        (MEMBER_KEY, key),
-        (PREVIOUS_MANAGERS, previous_addresses.map_err(StartError::key_generation)?),
-    ];
+    let mut local_secrets =
+        vec![(PREVIOUS_MANAGERS, previous_addresses.map_err(StartError::key_generation)?)];
     if restored.has_lost_autolock {
         local_secrets
             .push((LOST_AUTOLOCK, SecretBytes::zeroed(1).map_err(StartError::key_generation)?));
     }
-    write_first_generation(draft, state, *at, member, local_secrets)
+    pair.write_restored_store(draft, state, *at, member, local_secrets)
         .map_err(|e| StartError::system("write the database", e))
 }
 

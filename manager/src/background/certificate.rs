@@ -16,7 +16,7 @@ use crate::ca::certificate_record::{self, OWN_CERTIFICATE};
 use crate::ca::{CaError, CertificateHolder, issue, renewal_at};
 use crate::clock;
 use crate::manager::{Manager, OwnIdentity};
-use crate::seal::MemberKey;
+use crate::seal::Keyring;
 use crate::status::rejected;
 
 const RETRY_DELAY: Duration = Duration::from_secs(5);
@@ -27,12 +27,12 @@ const MIN_INTERVAL: Duration = Duration::from_secs(1);
 /// Generates a new key and certificate for this manager.
 pub(crate) fn issue_own_identity(
     cluster: &Cluster,
-    member_key: &MemberKey,
+    keyring: &Keyring,
     own: &OwnIdentity,
 ) -> Result<Identity, CaError> {
     let (key, csr) = key_and_csr()?;
     let holder = CertificateHolder { id: own.manager, role: Role::Manager };
-    let leaf = issue(cluster, member_key, holder, &csr)?;
+    let leaf = issue(cluster, keyring, holder, &csr)?;
     let chain = std::iter::once(leaf).chain(cluster.cross_certificates(clock::now())).collect();
     Ok(Identity::new(chain, key)?)
 }
@@ -135,7 +135,6 @@ fn issue_own(manager: &Manager, by: &Authorized<OwnWork>) -> Result<Identity, St
             .cluster()
             .ok_or(keyhole_state::Rejection::NotInitialised)
             .map_err(|e| rejected(&e).message().to_owned())?;
-        issue_own_identity(cluster, manager.keyring.member_key(), &manager.own)
-            .map_err(|e| e.to_string())
+        issue_own_identity(cluster, &manager.keyring, &manager.own).map_err(|e| e.to_string())
     })
 }

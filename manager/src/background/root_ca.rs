@@ -103,8 +103,7 @@ async fn step(
                  removed or demoted"
             );
             let new = manager.view_cluster(by, |state, cluster| {
-                Ok(new_ca(state, cluster, manager.keyring.member_key())
-                    .map_err(|error| error.to_string()))
+                Ok(new_ca(state, cluster, &manager.keyring).map_err(|error| error.to_string()))
             });
             Command::RotateCa(Box::new(new.map_err(|status| status.message().to_owned())??))
         }

@@ -258,11 +258,6 @@ fn unlock_key(manager: &Manager, by: &Authorized<OwnWork>, number: u64) -> Resul
 
 /// Opens the current unlock key. Fails if there is no unlock key.
 pub(crate) fn open_unlock_key(manager: &Manager, cluster: &Cluster) -> Result<Key32, String> {
-    let keys = &cluster.store_keys;
-    let sealed = keys.unlock.as_ref().ok_or("there is no unlock key")?;
-    let opened =
-        manager.keyring.member_key().open(&cluster.id, KeyPurpose::Unlock(keys.number), sealed);
-    let opened = opened.map_err(|error| error.to_string())?;
-    let key = Key32::from_secret(&opened).map_err(|error| error.to_string())?;
-    Ok(key.ok_or("the unlock key is not 32 bytes long")?)
+    let key = manager.keyring.unlock_key(cluster).map_err(|error| error.to_string())?;
+    Ok(key.ok_or("there is no unlock key")?)
 }

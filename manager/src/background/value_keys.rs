@@ -1,22 +1,17 @@
 //! Rotates the value key, which encrypts all secret values. When the replicated state requests it,
 //! the leader generates a new key and reseals every value under it.
 //!
-//! Invariant: a value is in plaintext only until it is sealed again. If the leader changes, the new
-//! leader continues where the previous leader stopped.
+//! Invariant: if the leader changes, the new leader continues where the previous leader stopped.
 
 use std::sync::Arc;
 use std::time::Duration;
 
-use keyhole_domain::{ClusterId, SecretId, ValueKey};
-use keyhole_secmem::Key32;
-use keyhole_state::{
-    Cluster, Command, Member, NewKey, ResealItem, State, TokenRole, VersionedValue,
-};
+use keyhole_domain::{SecretId, ValueKey};
+use keyhole_state::{Cluster, Command, NewKey, ResealItem, State, VersionedValue};
 
 use crate::authz::{Authorized, OwnWork};
-use crate::ca::new_token;
 use crate::manager::Manager;
-use crate::seal::{KeyPurpose, open_value, seal_key_for_members, seal_value};
+use crate::seal::{Keyring, next_value_key};
 
 /// How many values one command seals again. The number is small, so that other commands need not
 /// wait long.
@@ -24,27 +19,6 @@ const BATCH_VALUES: usize = 64;
 /// About how many bytes the values in one command may have together.
 const BATCH_BYTES: u64 = 256 << 10;
 const RETRY_DELAY: Duration = Duration::from_secs(1);
-
-/// Generates a new value key, sealed for all voting managers. Also generates new join tokens,
-/// because they depend on the value key.
-pub(crate) fn new_value_key(state: &State, cluster: &Cluster) -> Result<NewKey, String> {
-    let describe_error = |e: &dyn std::fmt::Display| format!("cannot generate a value key: {e}");
-    let epoch = cluster.epoch + 1;
-    let key = Key32::generate().map_err(|e| describe_error(&e))?;
-    let copy = key.to_secret().map_err(|e| describe_error(&e))?;
-    let holders = state.members().values().filter(|member: &&Member| member.voter);
-    let sealed = seal_key_for_members(&cluster.id, KeyPurpose::Keyring(epoch), &copy, holders);
-    let key = Arc::new(key);
-    let token = |role| {
-        new_token(&cluster.ca_certificate, role, epoch, key.clone()).map_err(|e| describe_error(&e))
-    };
-    Ok(NewKey {
-        epoch,
-        key: sealed.map_err(|e| describe_error(&e))?,
-        worker_token: token(TokenRole::Worker)?,
-        manager_token: token(TokenRole::Manager)?,
-    })
-}
 
 /// What the leader has to do next.
 enum ValueKeyStep {
@@ -109,7 +83,9 @@ fn next_step(
     cursor: &mut Option<SecretId>,
 ) -> Result<ValueKeyStep, String> {
     if cluster.rekey {
-        return Ok(ValueKeyStep::Rotate(Box::new(new_value_key(state, cluster)?)));
+        let new = next_value_key(state, cluster)
+            .map_err(|e| format!("cannot generate a value key: {e}"))?;
+        return Ok(ValueKeyStep::Rotate(Box::new(new)));
     }
     if state.values_under_old_keys() == 0 {
         // An operator may have removed the last value under an old key. Then no value has to be
@@ -127,24 +103,17 @@ fn next_step(
         values = state.next_to_reseal(None, BATCH_VALUES, BATCH_BYTES);
     }
     *cursor = values.last().map(|(id, ..)| *id);
-    let current = manager.keyring.key(cluster, cluster.epoch).map_err(|e| e.to_string())?;
-    let items = values.into_iter().map(|(id, version, value)| {
-        let old = manager.keyring.key(cluster, value.epoch).map_err(|e| e.to_string())?;
-        reseal(&cluster.id, &old, cluster.epoch, &current, (id, version, value))
-    });
-    Ok(ValueKeyStep::Reseal(items.collect::<Result<_, String>>()?))
+    let items = values.into_iter().map(|value| reseal(&manager.keyring, cluster, value));
+    Ok(ValueKeyStep::Reseal(items.collect::<Result<_, _>>().map_err(|error| error.to_string())?))
 }
 
 fn reseal(
-    cluster: &ClusterId,
-    old: &Key32,
-    epoch: u32,
-    current: &Key32,
-    (id, version, value): VersionedValue,
-) -> Result<ResealItem, String> {
-    let value_id = ValueKey { secret: id, version };
-    let opened = open_value(old, cluster, value_id, &value).map_err(|error| error.to_string())?;
-    let sealed = seal_value(current, epoch, cluster, value_id, opened, value.expires_at)
-        .map_err(|error| error.to_string())?;
-    Ok(ResealItem { id, version, from: value.epoch, value: sealed })
+    keyring: &Keyring,
+    cluster: &Cluster,
+    (id, version, old): VersionedValue,
+) -> Result<ResealItem, Box<dyn std::error::Error>> {
+    let key = ValueKey { secret: id, version };
+    let opened = keyring.opening_key(cluster, &old)?.open(key, &old)?;
+    let value = keyring.sealing_key(cluster)?.seal(key, opened, old.expires_at)?;
+    Ok(ResealItem { id, version, from: old.epoch, value })
 }

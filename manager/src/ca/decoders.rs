@@ -8,6 +8,7 @@ use keyhole_secmem::SecretBytes;
 use keyhole_wire::tls::check_root;
 
 use super::{CaError, ImportError, ImportedCa, RootCa, certificate_record, cross_sign};
+use crate::seal::CaKey;
 
 /// Checks the certificate (DER) and the key (PEM) of an imported root CA at `now` (Unix seconds).
 ///
@@ -24,9 +25,10 @@ pub fn imported_ca(
     let imported = ImportedCa::new(certificate, key_pem)?;
     let own = imported.as_root();
     check_root(own.certificate, now..=now).map_err(ImportError::Root)?;
-    let cross = cross_sign(&cluster, own, former, u64::MAX)?;
+    let cross =
+        cross_sign(&cluster, own, former.certificate, &CaKey::from_pkcs8(former.key)?, u64::MAX)?;
     imported.dry_run(&cluster, former.certificate, &cross, now)?;
-    cross_sign(&cluster, former, own, u64::MAX).map(drop)
+    cross_sign(&cluster, former, own.certificate, &CaKey::from_pkcs8(own.key)?, u64::MAX).map(drop)
 }
 
 /// Decodes the record in which a manager keeps its own certificate.

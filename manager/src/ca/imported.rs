@@ -14,9 +14,9 @@ use keyhole_wire::tls::{
 use rcgen::{KeyPair, PKCS_ECDSA_P256_SHA256, PublicKeyData};
 use x509_parser::prelude::{FromDer, X509Certificate};
 
-use super::{CaError, RootCa, issuer, key_pair, new_ca_from};
+use super::{CaError, RootCa, issuer, new_ca_from};
 use crate::clock;
-use crate::seal::MemberKey;
+use crate::seal::{CaKey, Keyring};
 
 /// Largest size that the key file may have, in bytes. The file of an RSA key with 8192 bits has
 /// only 6,400 bytes.
@@ -64,7 +64,7 @@ impl ImportedCa {
             return Err(ImportError::Key);
         }
         let key = pem::private_key(key_pem.as_slice()).map_err(|_| ImportError::Key)?;
-        let pair = key_pair(&key).map_err(|_| ImportError::Key)?;
+        let pair = CaKey::from_pkcs8(&key).map_err(|_| ImportError::Key)?;
         let (_, parsed) =
             X509Certificate::from_der(&certificate).map_err(|_| RootError::NotACertificate)?;
         if parsed.public_key().raw != pair.subject_public_key_info() {
@@ -84,7 +84,7 @@ impl ImportedCa {
         &self,
         state: &State,
         cluster: &Cluster,
-        own: &MemberKey,
+        keyring: &Keyring,
     ) -> Result<NewCa, CaError> {
         let now = clock::unix_seconds();
         // The previous CA stays trusted for `CERTIFICATE_GRACE_PERIOD`. The new CA must be valid
@@ -95,7 +95,7 @@ impl ImportedCa {
         if cluster.roots(clock::now()).iter().any(|root| key_id(root) == id) {
             return Err(ImportError::AlreadyTrusted.into());
         }
-        let new = new_ca_from(state, cluster, own, self.as_root())?;
+        let new = new_ca_from(state, cluster, keyring, self.as_root())?;
         self.dry_run(&cluster.id, &new.former.certificate, &new.former.cross, now)?;
         Ok(new)
     }
@@ -111,7 +111,8 @@ impl ImportedCa {
     ) -> Result<(), CaError> {
         let id = NodeId::from_entropy([0; 16]).to_string();
         let params = leaf_params(cluster, Role::Manager, &id, backdated(now), now + 60)?;
-        let issuer = issuer(&self.certificate, &self.key)?;
+        let key = CaKey::from_pkcs8(&self.key)?;
+        let issuer = issuer(&self.certificate, &key)?;
         let leaf = params.signed_by(&KeyPair::generate_for(&PKCS_ECDSA_P256_SHA256)?, &issuer)?;
         for root in [self.certificate.as_slice(), former] {
             check_chain(leaf.der(), cross, root, now).map_err(ImportError::ChainRejected)?;

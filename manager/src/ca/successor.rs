@@ -4,13 +4,12 @@
 //! Invariant: a root CA's private key is decrypted only while it signs or is being sealed.
 
 use keyhole_domain::Timestamp;
-use keyhole_secmem::SecretBytes;
 use keyhole_state::{Cluster, FormerCa, Member, NewCa, State};
 use keyhole_wire::tls::CERTIFICATE_GRACE_PERIOD;
 
 use super::{CaError, RootCa, cross_sign, new_root, validity};
 use crate::clock;
-use crate::seal::{KeyPurpose, KeyringError, MemberKey, seal_key_for_members};
+use crate::seal::{CaKey, KeyPurpose, Keyring, KeyringError, seal_key_for_members};
 
 /// Creates the record that keeps the current root CA of `cluster` as a previous CA.
 ///
@@ -20,12 +19,11 @@ use crate::seal::{KeyPurpose, KeyringError, MemberKey, seal_key_for_members};
 pub(crate) fn former_ca(
     cluster: &Cluster,
     new: RootCa<'_>,
-    old_key: &SecretBytes,
+    old_key: &CaKey,
 ) -> Result<FormerCa, CaError> {
     let until = renewable_until();
     let certificate = cluster.ca_certificate.clone();
-    let former = RootCa { certificate: &certificate, key: old_key };
-    let cross = cross_sign(&cluster.id, new, former, until)?;
+    let cross = cross_sign(&cluster.id, new, &certificate, old_key, until)?;
     Ok(FormerCa { certificate, cross, until: timestamp_from_secs(until) })
 }
 
@@ -39,20 +37,24 @@ pub(crate) fn timestamp_from_secs(unix: u64) -> Timestamp {
 }
 
 /// Creates a new root CA, and prepares it to replace the current root CA.
-pub(crate) fn new_ca(state: &State, cluster: &Cluster, own: &MemberKey) -> Result<NewCa, CaError> {
+pub(crate) fn new_ca(
+    state: &State,
+    cluster: &Cluster,
+    keyring: &Keyring,
+) -> Result<NewCa, CaError> {
     let (from, _) = validity(&cluster.ca_certificate);
     let (certificate, key) = new_root(&cluster.id, Some(from))?;
-    new_ca_from(state, cluster, own, RootCa { certificate: &certificate, key: &key })
+    new_ca_from(state, cluster, keyring, RootCa { certificate: &certificate, key: &key })
 }
 
 /// Prepares the given root CA (certificate and key) to replace the current root CA.
 pub(crate) fn new_ca_from(
     state: &State,
     cluster: &Cluster,
-    own: &MemberKey,
+    keyring: &Keyring,
     new: RootCa<'_>,
 ) -> Result<NewCa, CaError> {
-    let old_key = own.open(&cluster.id, KeyPurpose::Ca, &cluster.ca_key)?;
+    let old_key = keyring.ca_key(cluster)?;
     let holders = state.members().values().filter(|member: &&Member| member.voter);
     let key = seal_key_for_members(&cluster.id, KeyPurpose::Ca, new.key, holders);
     let key = key.map_err(|error| KeyringError::Seal { key: "CA's key", error })?;

@@ -8,36 +8,14 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
-use keyhole_domain::ClusterId;
 use keyhole_secmem::{Key32, LockError, SecretBytes};
-use keyhole_state::{Cluster, KeySeal, Member, MemberKeys, SealedKey, UnlockSeal};
-use keyhole_wire::seal::{
-    Aad, Protocol, ReceiverKeyPair, ReceiverPublicKey, SealError, SealInfo, seal_one,
-};
+use keyhole_state::{Cluster, Member, MemberKeys, SealedKey, TokenRole, UnlockSeal};
+use keyhole_wire::seal::SealError;
 use parking_lot::{Mutex, MutexGuard};
 
-/// What a sealed key is used for. The purpose is part of the seal's associated data, so a seal does
-/// not open for another purpose.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum KeyPurpose {
-    /// The value key with this epoch.
-    Keyring(u32),
-    /// The root CA's private key.
-    Ca,
-    /// The unlock key of the store key request with this number.
-    Unlock(u64),
-}
-
-impl KeyPurpose {
-    fn aad(self, cluster: &ClusterId, member: u64) -> Aad {
-        let (label, number) = match self {
-            Self::Keyring(epoch) => ("keyring", u64::from(epoch)),
-            Self::Ca => ("ca", 0),
-            Self::Unlock(number) => ("unlock", number),
-        };
-        Aad::new().text(cluster.as_str()).text(label).number(number).number(member)
-    }
-}
+use super::{CaKey, KeyPurpose, MemberKey, VerifiedToken, seal_key_for_members};
+use crate::authz::{Authorized, act};
+use crate::kubernetes::ManagerPod;
 
 /// Why this member cannot use a key of the cluster.
 #[derive(Debug, thiserror::Error)]
@@ -52,113 +30,40 @@ pub enum KeyringError {
     Seal { key: &'static str, error: SealError },
     #[error("the {key} has the wrong length")]
     Length { key: &'static str },
+    #[error("cannot use the CA's key: {0}")]
+    CaKey(rcgen::Error),
+    #[error("cannot get random bytes from the kernel: {0}")]
+    Random(#[from] getrandom::Error),
     /// There is no locked memory for the key.
     #[error(transparent)]
     Lock(#[from] LockError),
 }
 
-fn key_name(purpose: KeyPurpose) -> &'static str {
-    match purpose {
-        KeyPurpose::Keyring(_) => "keyring's key",
-        KeyPurpose::Ca => "CA's key",
-        KeyPurpose::Unlock(_) => "unlock key",
-    }
-}
-
-/// HPKE's info for a key that is sealed for a member. The cluster is the sender, and the member is
-/// the receiver.
-fn info(cluster: &ClusterId, member: u64) -> SealInfo {
-    SealInfo::new(Protocol::MemberKey, cluster, "cluster", &member.to_string())
-}
-
-/// Seals a key for each of these members.
-pub fn seal_key_for_members<'a>(
-    cluster: &ClusterId,
-    purpose: KeyPurpose,
-    key: &SecretBytes,
-    members: impl IntoIterator<Item = &'a Member>,
-) -> Result<SealedKey, SealError> {
-    let mut seals = BTreeMap::new();
-    for member in members {
-        let to = ReceiverPublicKey::from_bytes(member.seal_key);
-        let aad = purpose.aad(cluster, member.id);
-        let sealed = seal_one(&to, &info(cluster, member.id), &aad, key)?;
-        seals.insert(member.id, KeySeal { enc: sealed.enc, ciphertext: sealed.ciphertext });
-    }
-    Ok(SealedKey { seals })
-}
-
-/// Seals all keys of the cluster for `to`, a member that joins or is promoted.
-pub fn seal_keys_for(
-    cluster: &Cluster,
-    own: &MemberKey,
-    to: &Member,
-) -> Result<MemberKeys, KeyringError> {
-    let seal = |purpose: KeyPurpose, sealed: &SealedKey| {
-        let key = own.open(&cluster.id, purpose, sealed)?;
-        let resealed = seal_key_for_members(&cluster.id, purpose, &key, [to])
-            .map_err(|error| KeyringError::Seal { key: key_name(purpose), error })?;
-        let no_seal = KeyringError::NoSeal { member: to.id, key: key_name(purpose) };
-        resealed.seals.get(&to.id).cloned().ok_or(no_seal)
-    };
-    let keyring = cluster
-        .keyring
-        .iter()
-        .map(|(epoch, key)| Ok((*epoch, seal(KeyPurpose::Keyring(*epoch), key)?)));
-    let keys = &cluster.store_keys;
-    let unlock = keys.unlock.as_ref().map(|key| {
-        let seal = seal(KeyPurpose::Unlock(keys.number), key)?;
-        Ok::<_, KeyringError>(UnlockSeal { number: keys.number, seal })
-    });
-    Ok(MemberKeys {
-        unlock: unlock.transpose()?,
-        ca: seal(KeyPurpose::Ca, &cluster.ca_key)?,
-        ca_number: cluster.ca_number,
-        keyring: keyring.collect::<Result<_, KeyringError>>()?,
-    })
-}
-
-/// This member's own HPKE key pair. It opens what is sealed for this member.
+/// The proof that a machine may become a voting manager, and so get all keys of the cluster.
 #[derive(Debug)]
-pub struct MemberKey {
-    member: u64,
-    pair: ReceiverKeyPair,
-}
+pub(crate) struct KeyHolderProof(());
 
-impl MemberKey {
-    #[must_use]
-    pub fn new(member: u64, pair: ReceiverKeyPair) -> Self {
-        Self { member, pair }
+impl KeyHolderProof {
+    /// `None` for the token of nodes.
+    pub(crate) fn by_token(token: &VerifiedToken) -> Option<Self> {
+        (token.role() == TokenRole::Manager).then_some(Self(()))
     }
 
-    /// The member's Raft id.
-    #[must_use]
-    pub fn member(&self) -> u64 {
-        self.member
+    pub(crate) fn by_pod(_: &ManagerPod) -> Self {
+        Self(())
     }
 
-    /// Opens this member's seal of a key.
-    pub fn open(
-        &self,
-        cluster: &ClusterId,
-        purpose: KeyPurpose,
-        sealed: &SealedKey,
-    ) -> Result<SecretBytes, KeyringError> {
-        let key = key_name(purpose);
-        let member = self.member;
-        let no_seal = KeyringError::NoSeal { member, key };
-        let seal = sealed.seals.get(&member).ok_or(no_seal)?;
-        let aad = purpose.aad(cluster, member);
-        self.pair
-            .open_one(&seal.enc, &info(cluster, member), &aad, &seal.ciphertext)
-            .map_err(|error| KeyringError::Seal { key, error })
+    pub(crate) fn by_promotion(_: &Authorized<act::PromoteManager>) -> Self {
+        Self(())
     }
 }
 
 /// The keys for secret values. Each key is opened when it is first needed. Then it stays in locked
 /// memory until the replicated state drops it.
 #[derive(Debug)]
-pub struct Keyring {
+pub(crate) struct Keyring {
+    /// This manager's Raft id.
+    member: u64,
     own: MemberKey,
     keys: Mutex<OpenKeys>,
 }
@@ -176,21 +81,58 @@ struct OpenKeys {
 
 impl Keyring {
     /// Creates an empty keyring. `own` opens the keys.
-    #[must_use]
-    pub fn new(own: MemberKey) -> Self {
-        Self { own, keys: Mutex::default() }
+    pub(crate) fn new(member: u64, own: MemberKey) -> Self {
+        Self { member, own, keys: Mutex::default() }
     }
 
-    #[must_use]
-    pub fn member_key(&self) -> &MemberKey {
-        &self.own
+    pub(crate) fn ca_key(&self, cluster: &Cluster) -> Result<CaKey, KeyringError> {
+        let der = self.open(cluster, KeyPurpose::Ca, &cluster.ca_key)?;
+        CaKey::from_pkcs8(&der).map_err(KeyringError::CaKey)
+    }
+
+    /// The key that encrypts a locked manager's store, which an admin may see. `None` without autolock.
+    pub(crate) fn unlock_key(&self, cluster: &Cluster) -> Result<Option<Key32>, KeyringError> {
+        let keys = &cluster.store_keys;
+        let purpose = KeyPurpose::Unlock(keys.number);
+        keys.unlock.as_ref().map(|sealed| self.open_key32(cluster, purpose, sealed)).transpose()
+    }
+
+    /// Seals all keys of the cluster for a member that joins or is promoted.
+    pub(crate) fn seal_keys_for(
+        &self,
+        cluster: &Cluster,
+        to: &Member,
+        _: &KeyHolderProof,
+    ) -> Result<MemberKeys, KeyringError> {
+        let seal = |purpose: KeyPurpose, sealed: &SealedKey| {
+            let key = self.open(cluster, purpose, sealed)?;
+            let resealed = seal_key_for_members(&cluster.id, purpose, &key, [to])
+                .map_err(|error| KeyringError::Seal { key: purpose.key_name(), error })?;
+            let no_seal = KeyringError::NoSeal { member: to.id, key: purpose.key_name() };
+            resealed.seals.get(&to.id).cloned().ok_or(no_seal)
+        };
+        let keyring = cluster
+            .keyring
+            .iter()
+            .map(|(epoch, key)| Ok((*epoch, seal(KeyPurpose::Keyring(*epoch), key)?)));
+        let keys = &cluster.store_keys;
+        let unlock = keys.unlock.as_ref().map(|key| {
+            let seal = seal(KeyPurpose::Unlock(keys.number), key)?;
+            Ok::<_, KeyringError>(UnlockSeal { number: keys.number, seal })
+        });
+        Ok(MemberKeys {
+            unlock: unlock.transpose()?,
+            ca: seal(KeyPurpose::Ca, &cluster.ca_key)?,
+            ca_number: cluster.ca_number,
+            keyring: keyring.collect::<Result<_, KeyringError>>()?,
+        })
     }
 
     /// Forgets the keys that the state no longer has for this member. Code that is still using such
     /// a key can finish. Then the key is wiped.
-    pub fn sync_epochs(&self, cluster: &Cluster) {
+    pub(crate) fn sync_epochs(&self, cluster: &Cluster) {
         let mut cache = self.cache();
-        let own = |sealed: &SealedKey| sealed.seals.contains_key(&self.own.member);
+        let own = |sealed: &SealedKey| sealed.seals.contains_key(&self.member);
         let available =
             cluster.keyring.iter().filter(|(_, sealed)| own(sealed)).map(|(epoch, _)| *epoch);
         if !available.clone().eq(cache.epochs.iter().copied()) {
@@ -205,35 +147,51 @@ impl Keyring {
     }
 
     /// The value key of an epoch.
-    pub fn key(&self, cluster: &Cluster, epoch: u32) -> Result<Arc<Key32>, KeyringError> {
+    pub(super) fn key(&self, cluster: &Cluster, epoch: u32) -> Result<Arc<Key32>, KeyringError> {
         let mut cache = self.cache();
         if let Some(key) = cache.opened.get(&epoch) {
             return Ok(key.clone());
         }
         let sealed = cluster.keyring.get(&epoch).ok_or(KeyringError::NoEpoch { epoch })?;
-        let purpose = KeyPurpose::Keyring(epoch);
-        let opened = self.own.open(&cluster.id, purpose, sealed)?;
-        let wrong_length = KeyringError::Length { key: key_name(purpose) };
-        let key = Arc::new(Key32::from_secret(&opened)?.ok_or(wrong_length)?);
+        let key = Arc::new(self.open_key32(cluster, KeyPurpose::Keyring(epoch), sealed)?);
         if cache.epochs.contains(&epoch) {
             cache.opened.insert(epoch, key.clone());
         }
         Ok(key)
+    }
+
+    fn open_key32(
+        &self,
+        cluster: &Cluster,
+        purpose: KeyPurpose,
+        sealed: &SealedKey,
+    ) -> Result<Key32, KeyringError> {
+        let opened = self.open(cluster, purpose, sealed)?;
+        Key32::from_secret(&opened)?.ok_or(KeyringError::Length { key: purpose.key_name() })
+    }
+
+    pub(super) fn open(
+        &self,
+        cluster: &Cluster,
+        purpose: KeyPurpose,
+        sealed: &SealedKey,
+    ) -> Result<SecretBytes, KeyringError> {
+        self.own.open(self.member, &cluster.id, purpose, sealed)
     }
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
-    use keyhole_domain::{NodeId, Timestamp};
+    use keyhole_domain::{ClusterId, NodeId, Timestamp};
     use keyhole_state::{Actor, Command, Envelope, InitCluster, State, fixture};
 
-    fn member(id: u64, pair: &ReceiverKeyPair) -> Member {
+    fn member(id: u64, pair: &MemberKey) -> Member {
         Member {
             id,
             node: NodeId::from_entropy([id as u8; 16]),
             address: "127.0.0.1:1".into(),
-            seal_key: *pair.public().as_bytes(),
+            seal_key: pair.public(),
             hostname: String::new(),
             voter: true,
         }
@@ -242,33 +200,31 @@ mod tests {
     #[test]
     fn a_key_opens_for_its_members_and_its_purpose_only() {
         let cluster = ClusterId::from_entropy([1; 16]);
-        let first = ReceiverKeyPair::generate().unwrap();
-        let second = ReceiverKeyPair::generate().unwrap();
+        let first = MemberKey::generate().unwrap();
+        let second = MemberKey::generate().unwrap();
         let members = [member(1, &first), member(2, &second)];
         let key = SecretBytes::copy_and_wipe(&mut [7; 32]).unwrap();
         let sealed =
             seal_key_for_members(&cluster, KeyPurpose::Keyring(1), &key, &members).unwrap();
-        let first = MemberKey::new(1, first);
-        let second = MemberKey::new(2, second);
-        for own in [&first, &second] {
-            assert!(own.open(&cluster, KeyPurpose::Keyring(1), &sealed).unwrap() == key);
-            assert!(own.open(&cluster, KeyPurpose::Keyring(2), &sealed).is_err());
-            assert!(own.open(&cluster, KeyPurpose::Ca, &sealed).is_err());
+        for (id, own) in [(1, &first), (2, &second)] {
+            assert!(own.open(id, &cluster, KeyPurpose::Keyring(1), &sealed).unwrap() == key);
+            assert!(own.open(id, &cluster, KeyPurpose::Keyring(2), &sealed).is_err());
+            assert!(own.open(id, &cluster, KeyPurpose::Ca, &sealed).is_err());
             let other = ClusterId::from_entropy([2; 16]);
-            assert!(own.open(&other, KeyPurpose::Keyring(1), &sealed).is_err());
+            assert!(own.open(id, &other, KeyPurpose::Keyring(1), &sealed).is_err());
         }
-        let non_member = MemberKey::new(3, ReceiverKeyPair::generate().unwrap());
-        let error = non_member.open(&cluster, KeyPurpose::Keyring(1), &sealed).unwrap_err();
+        let non_member = MemberKey::generate().unwrap();
+        let error = non_member.open(3, &cluster, KeyPurpose::Keyring(1), &sealed).unwrap_err();
         assert!(matches!(error, KeyringError::NoSeal { member: 3, .. }), "{error}");
         // A seal that was moved to another member's place does not open either.
         let mut moved = sealed.clone();
         let stolen = moved.seals[&1].clone();
         moved.seals.insert(2, stolen);
-        assert!(second.open(&cluster, KeyPurpose::Keyring(1), &moved).is_err());
+        assert!(second.open(2, &cluster, KeyPurpose::Keyring(1), &moved).is_err());
     }
 
     /// A cluster with value keys of these epochs, sealed for member 1.
-    fn cluster(own: &ReceiverKeyPair, epochs: &[u32]) -> Cluster {
+    fn cluster(own: &MemberKey, epochs: &[u32]) -> Cluster {
         let id = ClusterId::from_entropy([1; 16]);
         let member = member(1, own);
         let sealed = |epoch: u32| {
@@ -292,10 +248,10 @@ mod tests {
 
     #[test]
     fn a_key_that_the_state_has_dropped_is_wiped_with_its_last_reader() {
-        let pair = ReceiverKeyPair::generate().unwrap();
+        let pair = MemberKey::generate().unwrap();
         let before = cluster(&pair, &[1, 2]);
         let after = cluster(&pair, &[2]);
-        let ring = Keyring::new(MemberKey::new(1, pair));
+        let ring = Keyring::new(1, pair);
         ring.sync_epochs(&before);
         let reader = ring.key(&before, 1).unwrap();
         let second = ring.key(&before, 2).unwrap();

@@ -14,7 +14,7 @@ const INFO: &[u8] = b"keyhole value v1";
 
 /// Why a value could not be sealed or opened.
 #[derive(Debug, thiserror::Error)]
-pub enum ValueError {
+pub(crate) enum ValueError {
     /// The tag does not match: the value belongs to another record, was sealed with another key, or
     /// was changed.
     #[error(
@@ -52,7 +52,7 @@ fn cipher(key: &Key32, salt: &[u8; 32]) -> Result<Cipher, LockError> {
 
 /// Seals a value for the secret and the version that it will belong to. The value is consumed,
 /// because it is encrypted in place.
-pub fn seal_value(
+pub(super) fn seal_value(
     key: &Key32,
     epoch: u32,
     cluster: &ClusterId,
@@ -72,7 +72,7 @@ pub fn seal_value(
 }
 
 /// Opens a stored value.
-pub fn open_value(
+pub(super) fn open_value(
     key: &Key32,
     cluster: &ClusterId,
     ValueKey { secret, version }: ValueKey,
@@ -87,6 +87,12 @@ pub fn open_value(
         .open(&[0; NONCE_LEN], aad.as_bytes(), value.as_mut_slice(), tag)
         .map_err(|_| not_authentic())?;
     Ok(value)
+}
+
+/// Whether a value opens with a key that the caller has. The fuzzer calls this.
+#[must_use]
+pub fn is_authentic(key: &Key32, cluster: &ClusterId, id: ValueKey, sealed: &SealedValue) -> bool {
+    open_value(key, cluster, id, sealed).is_ok()
 }
 
 #[cfg(test)]

@@ -13,13 +13,13 @@ use keyhole_manager::audit::{
     AuditConfig, AuditFiles, AuditLog, ChainHead, MIN_FILE_BYTES, Verifier, VerifyReport, files,
     node_checkpoints, open,
 };
-use keyhole_manager::backup::{BackupKey, BackupReader};
 use keyhole_manager::codec::{
     decode_envelope, decode_row, encode_envelope, encode_row, row_from_bytes,
 };
 use keyhole_manager::oidc;
 use keyhole_manager::peer_reports::decode_sessions_reply;
 use keyhole_manager::raft::{SnapshotData, SnapshotInput, decoders};
+use keyhole_manager::seal::backup::{BackupKey, BackupReader};
 use keyhole_manager::store::StoreIdentity;
 use keyhole_proto::v1;
 use keyhole_secmem::SecretBytes;

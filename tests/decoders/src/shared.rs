@@ -12,7 +12,7 @@ use keyhole_domain::{
 };
 use keyhole_manager::certificate_expiry;
 use keyhole_manager::keys::Kek;
-use keyhole_manager::seal::open_value;
+use keyhole_manager::seal::is_authentic;
 use keyhole_secmem::{Key32, SecretBytes};
 use keyhole_state::SealedValue;
 use keyhole_wire::seal::{Aad, Protocol, ReceiverKeyPair, ReceiverPublicKey, SealInfo};
@@ -56,7 +56,7 @@ pub(crate) fn seal(bytes: &[u8]) {
     let value_key = ValueKey { secret: SecretId::from_entropy([2; 16]), version: Version::FIRST };
     let sealed =
         SealedValue { epoch: 1, salt: [3; 32], ciphertext: ciphertext.to_vec(), expires_at: None };
-    assert!(open_value(&key(), &cluster, value_key, &sealed).is_err(), "a forged value opens");
+    assert!(!is_authentic(&key(), &cluster, value_key, &sealed), "a forged value opens");
     let kek = Kek::from_key(key(), "the fuzzer's");
     assert!(kek.unwrap(bytes, STORE).is_err(), "a forged key opens");
 }

@@ -10,7 +10,7 @@ use keyhole_client::options::global::GlobalOptions;
 use keyhole_commands::cluster::lock::show_first_key;
 use keyhole_commands::cluster::passphrase::{prompt_passphrase, read_passphrase, read_secret};
 use keyhole_manager::app;
-use keyhole_manager::backup::BackupKey;
+use keyhole_manager::seal::backup::BackupKey;
 use keyhole_manager::unlock::UnlockProgram;
 use keyhole_proto::v1;
 use keyhole_terminal::console::Console;

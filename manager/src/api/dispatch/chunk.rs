@@ -1,25 +1,18 @@
 //! Splits a change of a node's assignment into chunks of about 1 MiB. Each value is opened and sealed
 //! for the node while its chunk is built.
-//!
-//! Invariant: at any moment, at most one value of a stream is in plaintext, and only in locked
-//! memory.
 
 use std::collections::VecDeque;
 use std::sync::Arc;
 
-use keyhole_domain::{
-    AssignedGrant, Assignment, AssignmentDelta, NodeId, Revision, TaskId, ValueKey,
-};
+use keyhole_domain::{AssignedGrant, Assignment, AssignmentDelta, NodeId, Revision, TaskId};
 use keyhole_proto::v1;
-use keyhole_state::{Cluster, SealedValue, State};
+use keyhole_state::{Cluster, State};
 use keyhole_wire::cluster_size::ClusterSize;
-use keyhole_wire::records::{grant_record, task_record, value_ref};
-use keyhole_wire::seal::StreamSealer;
+use keyhole_wire::records::{grant_record, task_record};
 use tonic::Status;
 
 use crate::codec::revision_out;
-use crate::seal::{Keyring, open_value, stream_aad};
-use crate::status::internal;
+use crate::seal::{EntitledValues, Keyring, NodeSealer};
 
 /// A chunk is complete once it has at least this many bytes.
 const CHUNK_BYTES: usize = 1 << 20;
@@ -27,8 +20,7 @@ const CHUNK_BYTES: usize = 1 << 20;
 pub(super) struct AssignmentChange {
     pub(super) assignment: Arc<Assignment>,
     pub(super) delta: AssignmentDelta,
-    cluster: Cluster,
-    values: VecDeque<(ValueKey, Arc<SealedValue>)>,
+    values: EntitledValues,
     pub(super) revoked: VecDeque<v1::assignment_part::Revoked>,
     pub(super) managers: Vec<String>,
     /// The id of the root CA's key, unless the node already has it.
@@ -46,23 +38,14 @@ impl AssignmentChange {
         node: NodeId,
         before: Option<&Assignment>,
     ) -> Self {
-        let assignment = state.assignment(node);
-        let delta = AssignmentDelta::between(before, &assignment);
-        let stored = |key: &ValueKey| state.secrets().get(&key.secret)?.versions.get(key.version);
-        let sent = before.map_or(0, |before| before.revision.index);
-        let needed = delta
-            .missing_values(before, |key| stored(key).is_some_and(|version| version.index > sent));
+        let (values, assignment, delta) = EntitledValues::read(state, cluster, node, before);
         let members = state.members().values();
         Self {
-            values: needed
-                .into_iter()
-                .filter_map(|key| Some((key, stored(&key)?.value.clone())))
-                .collect(),
+            values,
             revoked: revoked_since(state, node, before.map(|before| before.revision)),
             managers: members.map(|member| member.address.clone()).collect(),
             ca: None,
             cluster_size: None,
-            cluster: cluster.clone(),
             assignment: Arc::new(assignment),
             delta,
         }
@@ -111,7 +94,7 @@ impl AssignmentChunks {
     pub(super) fn next(
         &mut self,
         keyring: &Keyring,
-        sealer: &mut StreamSealer,
+        sealer: &mut NodeSealer,
     ) -> Result<Option<v1::AssignmentPart>, Status> {
         if self.done {
             return Ok(None);
@@ -151,9 +134,8 @@ impl AssignmentChunks {
             chunk.changed_grants.push(grants);
         }
         while bytes < CHUNK_BYTES
-            && let Some((key, value)) = self.change.values.pop_front()
+            && let Some(record) = sealer.seal_next(keyring, &mut self.change.values)?
         {
-            let record = self.reseal(keyring, sealer, key, &value)?;
             bytes += record.ciphertext.len();
             chunk.values.push(record);
         }
@@ -164,25 +146,6 @@ impl AssignmentChunks {
             || !self.change.values.is_empty();
         self.done = !chunk.more;
         Ok(Some(chunk))
-    }
-
-    /// Opens a stored value, and seals it to the key of the node's stream.
-    fn reseal(
-        &self,
-        keyring: &Keyring,
-        sealer: &mut StreamSealer,
-        key: ValueKey,
-        value: &SealedValue,
-    ) -> Result<v1::ValueRecord, Status> {
-        let AssignmentChange { cluster, assignment, .. } = &self.change;
-        let internal_error =
-            |error: &dyn std::fmt::Display| internal("cannot deliver a value", error);
-        let value_key = keyring.key(cluster, value.epoch).map_err(|e| internal_error(&e))?;
-        let opened =
-            open_value(&value_key, &cluster.id, key, value).map_err(|e| internal_error(&e))?;
-        let aad = stream_aad(&key, assignment.revision);
-        let ciphertext = sealer.seal(&aad, &opened).map_err(|e| internal_error(&e))?;
-        Ok(v1::ValueRecord { key: Some(value_ref(key)), ciphertext: ciphertext.into() })
     }
 }
 

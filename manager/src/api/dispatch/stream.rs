@@ -13,7 +13,6 @@ use keyhole_domain::{Assignment, NodeId};
 use keyhole_proto::v1;
 use keyhole_state::Command;
 use keyhole_wire::cluster_size::ClusterSize;
-use keyhole_wire::seal::StreamSealer;
 use keyhole_wire::tls::key_id;
 use tokio::sync::mpsc;
 use tokio::time::{Instant, sleep, sleep_until};
@@ -25,6 +24,7 @@ use crate::background::node_expiry::retry_if_expired;
 use crate::clock;
 use crate::manager::Manager;
 use crate::peer_reports::ClusterSessions;
+use crate::seal::NodeSealer;
 use crate::sessions::SessionGuard;
 
 /// The first change is sent at once. Changes that follow within this time are sent together.
@@ -38,7 +38,7 @@ pub(super) struct NodeStream {
     /// The newest cluster level that the node knows.
     level: u32,
     session: SessionGuard,
-    sealer: StreamSealer,
+    sealer: NodeSealer,
     /// HPKE's encapsulated key. It is sent with the first message.
     enc: Vec<u8>,
     sent: Option<Arc<Assignment>>,
@@ -68,7 +68,7 @@ impl NodeStream {
         by: Authorized<act::Assignments>,
         level: u32,
         session: SessionGuard,
-        sealer: StreamSealer,
+        sealer: NodeSealer,
         enc: Vec<u8>,
     ) -> Self {
         Self {

@@ -9,8 +9,6 @@ use futures::future::join_all;
 use keyhole_audit::SecretVersionRef;
 use keyhole_domain::{ImportedVersions, Labels, SecretId, SecretName, ValueKey, Version};
 use keyhole_proto::v1;
-use keyhole_render::variables::describe_lost;
-use keyhole_secmem::SecretBytes;
 use keyhole_state::plan::apply::{ApplyAction, ExistingSecret, find_existing, labels_with_import};
 use keyhole_state::{Command, Rejection, RotateItem};
 use tonic::Status;
@@ -27,9 +25,9 @@ use crate::authz::{Authorized, act};
 use crate::codec::revision_out;
 use crate::labels;
 use crate::manager::Manager;
-use crate::seal::{InputOpener, InputPurpose};
+use crate::seal::{InputPurpose, OpaqueValue};
 use crate::status::{invalid, rejected};
-use crate::values::{EmptyValue, is_stored_as, open_sent, seal_info, stored_value};
+use crate::values::{EmptyValue, input_opener, is_stored_as, open_sent, stored_value};
 
 type By = Authorized<act::ApplySecrets>;
 type Item = v1::rotate_secrets_request::Item;
@@ -125,8 +123,7 @@ fn validate_names(items: &[Item]) -> Reply<()> {
 /// Checks that all values open, before any is compared. Otherwise, a corrupt value could abort the
 /// request after a comparison, and the timing would confirm a guess without an audit event.
 fn validate_values(manager: &Manager, by: &By, items: &[Item], empty: EmptyValue) -> Reply<()> {
-    let info = seal_info(manager, by);
-    let mut opener = InputOpener::new(&manager.input_key, &info);
+    let mut opener = input_opener(manager, by);
     for item in items {
         let _value =
             open_sent(&mut opener, InputPurpose::Apply, &item.secret, item.value.as_ref(), empty)?;
@@ -186,8 +183,7 @@ impl ApplyRun<'_> {
             .read_scoped(by, |scoped| find_existing(scoped, names, &request.labels, origin))
             .map_err(to_status)?;
         let done: BTreeSet<&str> = written.secrets.iter().map(|secret| &*secret.name).collect();
-        let info = seal_info(manager, by);
-        let mut opener = InputOpener::new(&manager.input_key, &info);
+        let mut opener = input_opener(manager, by);
         self.imports.clear();
         for (index, (item, secret)) in request.items.iter().zip(existing).enumerate() {
             // The values may share one HPKE context. Then each one opens only after the one before it.
@@ -216,7 +212,7 @@ impl ApplyRun<'_> {
         &self,
         versions: &mut NewVersions<'_>,
         item: &Item,
-        value: SecretBytes,
+        value: OpaqueValue,
         changes: &mut Changes,
     ) -> Reply<Applied> {
         let labels = match self.origin {
@@ -235,13 +231,13 @@ impl ApplyRun<'_> {
     fn lost_variables(
         &self,
         secret: &ExistingSecret,
-        value: &SecretBytes,
+        value: &OpaqueValue,
     ) -> Reply<Option<String>> {
         if !self.request.lists_lost_variables {
             return Ok(None);
         }
         let before = stored_value(self.manager, self.by, secret.id, secret.current)?;
-        let lost = before.and_then(|before| describe_lost(before.as_slice(), value.as_slice()));
+        let lost = before.and_then(|before| before.lost_variables(value));
         Ok(lost.map(|lost| format!("replacing {} removes these variables: {lost}", secret.name)))
     }
 
@@ -250,7 +246,7 @@ impl ApplyRun<'_> {
         versions: &mut NewVersions<'_>,
         item: &Item,
         secret: &ExistingSecret,
-        value: SecretBytes,
+        value: OpaqueValue,
         changes: &mut Changes,
     ) -> Reply<Applied> {
         let Self { manager, by, .. } = *self;

@@ -15,12 +15,12 @@ use super::cluster_info::describe;
 use super::store_keys;
 use crate::authz::{Authorized, act};
 use crate::background::root_ca::ca_rotation_blocker;
-use crate::background::value_keys::new_value_key;
 use crate::ca::{self, CaError, ImportedCa};
 use crate::manager::{CommandRefusal, MAX_PROPOSE_ATTEMPTS, Manager};
 use crate::peer_reports::ClusterSessions;
-use crate::seal::{InputPurpose, input_aad, input_info, open_input};
+use crate::seal::next_value_key;
 use crate::status::{internal, invalid, rejected};
+use crate::values::input_opener;
 use crate::{clock, labels};
 
 type Reply<T> = Result<T, Status>;
@@ -120,7 +120,7 @@ pub(super) async fn rotate_keys(
 ) -> Reply<v1::ClusterInfo> {
     for attempt in 1.. {
         let new = manager.view_cluster(by, |state, cluster| {
-            new_value_key(state, cluster).map_err(|e| internal("cannot rotate the value keys", e))
+            next_value_key(state, cluster).map_err(|e| internal("cannot rotate the value keys", e))
         })?;
         match manager.propose(by, Command::RotateKeyring(Box::new(new))).await {
             Ok(_) => break,
@@ -149,8 +149,8 @@ pub(super) async fn rotate_ca(
     for attempt in 1.. {
         let new = manager.view_cluster(by, |state, cluster| {
             let new = match &imported {
-                Some(root) => root.prepare_rotation(state, cluster, manager.keyring.member_key()),
-                None => ca::new_ca(state, cluster, manager.keyring.member_key()),
+                Some(root) => root.prepare_rotation(state, cluster, &manager.keyring),
+                None => ca::new_ca(state, cluster, &manager.keyring),
             };
             new.map_err(|error| match error {
                 CaError::Imported(error) => invalid(error),
@@ -176,10 +176,7 @@ fn open_imported_ca(
     sent: v1::BroughtCa,
 ) -> Reply<ImportedCa> {
     let key = sent.key.ok_or_else(|| invalid("the CA's key was not sent"))?;
-    let info =
-        input_info(&manager.own.cluster, manager.own.manager.as_str(), by.subject().exporter());
-    let aad = input_aad(InputPurpose::RotateCa, "CA key");
-    let key = open_input(&manager.input_key, &info, &aad, &key).map_err(|error| {
+    let key = input_opener(manager, by).open_ca_key(&key).map_err(|error| {
         Status::failed_precondition(format!(
             "cannot decrypt the CA key in the request ({error}); if the manager has just \
              restarted, run the command again"
@@ -219,7 +216,9 @@ pub(super) async fn join_token(
         manager.propose(by, show).await?;
     }
     manager.view_cluster(by, |state, cluster| {
-        let token = ca::current_token(cluster, role, &manager.keyring, expiry, terms)
+        let token = manager
+            .keyring
+            .reveal_token(by, cluster, role, expiry, terms)
             .map_err(|e| internal("cannot derive the join token", e))?;
         Ok(v1::JoinTokenReply {
             token: token.reveal().to_string(),
@@ -270,8 +269,7 @@ async fn rotate_token(
 ) -> Reply<()> {
     for attempt in 1.. {
         let token = manager.view_cluster(by, |_, cluster| {
-            let (epoch, key) = manager.value_key(cluster)?;
-            let token = ca::new_token(&cluster.ca_certificate, role, epoch, key);
+            let token = manager.keyring.new_token(cluster, role);
             token.map_err(|e| internal("cannot generate a join token", e))
         })?;
         match manager.propose(by, Command::RotateToken { role, token }).await {

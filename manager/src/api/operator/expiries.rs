@@ -5,7 +5,6 @@ use keyhole_state::State;
 use keyhole_state::problems::{Expiry, expiry_warning_nanos};
 
 use crate::authz::AuthorizedCaller;
-use crate::certificates::{certificates, inspect};
 use crate::manager::Manager;
 use crate::values::stored_value;
 
@@ -27,7 +26,7 @@ pub(super) fn add_details(
         return;
     }
     let Ok(Some(value)) = stored_value(manager, by, secret, version) else { return };
-    let chain = certificates(value.as_slice());
+    let chain = value.certificates();
     let Some(expiring) = chain.iter().find(|certificate| certificate.not_after == expiry.at) else {
         return;
     };
@@ -36,10 +35,10 @@ pub(super) fn add_details(
         return;
     }
 
-    let keys = inspect(value.as_slice()).keys;
+    let keys = value.facts().keys;
     for (other, version) in manager.view(by, |state| key_candidates(state, secret)) {
         if let Ok(Some(value)) = stored_value(manager, by, other, version)
-            && keys.matches_key(&inspect(value.as_slice()).keys)
+            && keys.matches_key(&value.facts().keys)
         {
             expiry.key = Some(other);
             return;

@@ -6,10 +6,11 @@ use keyhole_state::plan::results::TemplateInput;
 use keyhole_state::{Command, LookupIntent, NewTemplate, ScopedState, Secret};
 use tonic::Status;
 
-use super::templates::{copy_to_locked_memory, new_template};
+use super::templates::new_template;
 use super::write::{NewVersions, WriteOptions, WritePlan, Written, write};
 use crate::authz::AuthorizedOperator;
 use crate::manager::{Manager, entropy};
+use crate::seal::OpaqueValue;
 use crate::status::{internal, invalid, rejected};
 
 type Reply<T> = Result<T, Status>;
@@ -117,7 +118,8 @@ pub(super) fn plan_field(
     if let Some(existing) = existing {
         return Ok(FieldPlan::Exists(existing));
     }
-    let text = copy_to_locked_memory(text.as_bytes())?;
+    let text =
+        OpaqueValue::from_text(&text).map_err(|e| internal("cannot render a template", e))?;
     let (template, warnings) =
         new_template(manager, by, name, None, Vec::from_iter(input), &text, Some(key.to_owned()))?;
     Ok(FieldPlan::New { template: Box::new(template), warnings })

@@ -9,7 +9,6 @@ use std::time::Duration;
 use keyhole_domain::ClusterId;
 use keyhole_proto::v1;
 use keyhole_state::Actor;
-use keyhole_wire::seal::ReceiverKeyPair;
 use keyhole_wire::unlock_key::parse_unlock_key;
 use tokio::sync::{Mutex, watch};
 use tonic::{Request, Status};
@@ -18,7 +17,7 @@ use crate::audit::AuditLog;
 use crate::authz::{Action, Caller, act};
 use crate::background::store_keys::UNLOCK_KEY;
 use crate::keys::Kek;
-use crate::seal::{InputPurpose, input_aad, input_info, open_input};
+use crate::seal::{InputKey, input_info};
 use crate::status::{internal, invalid};
 use crate::store::SealedStore;
 
@@ -36,7 +35,7 @@ struct UnlockProgress {
     cluster: ClusterId,
     /// The HPKE key pair of this process. The CLI seals the unlock key to the public key of this
     /// pair.
-    input: ReceiverKeyPair,
+    input: InputKey,
     audit: Arc<AuditLog>,
     /// The key that opens the store, as soon as an operator has given it. Each attempt to unlock
     /// holds this mutex, so that only one attempt runs at a time.
@@ -57,7 +56,7 @@ impl LockedApi {
     /// Each unlock attempt is flushed to `audit` at once.
     pub(crate) fn new(sealed: SealedStore, audit: Arc<AuditLog>) -> Result<Self, String> {
         let cluster = sealed.identity().cluster.parse::<ClusterId>().map_err(|e| e.to_string())?;
-        let input = ReceiverKeyPair::generate().map_err(|e| e.to_string())?;
+        let input = InputKey::generate().map_err(|e| e.to_string())?;
         Ok(Self(Arc::new(UnlockProgress {
             sealed,
             cluster,
@@ -85,7 +84,7 @@ impl LockedApi {
         Ok(v1::SealKey {
             cluster: self.0.cluster.to_string(),
             manager: self.0.sealed.identity().manager.clone(),
-            public_key: self.0.input.public().as_bytes().to_vec().into(),
+            public_key: self.0.input.public().to_vec().into(),
             // The unlock key is the only value.
             sequences: false,
             ..v1::SealKey::default()
@@ -163,8 +162,7 @@ impl LockedApi {
     fn open(&self, request: &v1::UnlockRequest) -> Reply<keyhole_secmem::Key32> {
         let sealed = request.key.as_ref().ok_or_else(|| invalid("no key was sent"))?;
         let info = input_info(&self.0.cluster, &self.0.sealed.identity().manager, None);
-        let aad = input_aad(InputPurpose::Unlock, "unlock key");
-        let opened = open_input(&self.0.input, &info, &aad, sealed).map_err(|error| {
+        let opened = self.0.input.opener(info).open_unlock_key(sealed).map_err(|error| {
             Status::failed_precondition(format!(
                 "cannot decrypt the unlock key in the request ({error}); if the manager has just \
                  restarted, run the command again"

@@ -17,7 +17,7 @@ use crate::clock;
 use crate::manager::Manager;
 use crate::peer_reports::ClusterSessions;
 use crate::raft::{FollowerProgress, PeerFailure, RaftStatus, Stall, UNREACHABLE_AFTER};
-use crate::seal::seal_keys_for;
+use crate::seal::KeyHolderProof;
 use crate::status::{internal, rejected};
 
 type Reply<T> = Result<T, Status>;
@@ -67,7 +67,9 @@ pub(super) async fn promote(
     let keys = manager.view_cluster(by, |state, cluster| {
         let member =
             state.members().get(&id).ok_or_else(|| rejected(&Rejection::NoMember { id }))?;
-        seal_keys_for(cluster, manager.keyring.member_key(), member)
+        manager
+            .keyring
+            .seal_keys_for(cluster, member, &KeyHolderProof::by_promotion(by))
             .map_err(|e| internal("cannot seal the cluster's keys", e))
     })?;
     manager.propose(by, Command::PromoteMember { id, keys }).await?;

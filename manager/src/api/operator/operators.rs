@@ -11,16 +11,15 @@ use keyhole_wire::tls::Role;
 use keyhole_wire::tls::certificate::{csr_public_key, public_key_digest};
 use tonic::Status;
 
-use super::backup::MAX_RECIPIENTS;
 use super::managers::voter_addresses;
 use crate::api::operator_copies;
 use crate::authz::{Authorized, AuthorizedCaller, act};
 use crate::background::root_ca::wait_for_current_certificate;
-use crate::backup::BackupEncryption;
 use crate::ca::{self, CertificateHolder, ca_number_for_authority, issue_until};
 use crate::clock;
 use crate::codec::WireForm;
 use crate::manager::{Manager, entropy};
+use crate::seal::backup::{self, MAX_RECIPIENTS};
 use crate::status::{internal, invalid, rejected};
 
 type Reply<T> = Result<T, Status>;
@@ -106,7 +105,7 @@ fn check_recipients(role: keyhole_state::Role, scope: &Scope, recipients: &[Stri
         (false, 0) => Ok(()),
         (false, _) => Err(invalid("--recipient applies only to the role backup")),
         (true, 1..=MAX_RECIPIENTS) if !scope.is_limited() => {
-            BackupEncryption::recipients(recipients).map(drop).map_err(invalid)
+            backup::check_recipients(recipients).map_err(invalid)
         }
         (true, _) => Err(invalid(format!(
             "the role backup needs 1 to {MAX_RECIPIENTS} recipients and no scope; give --recipient age1..."
@@ -176,15 +175,8 @@ pub(in crate::api) fn issue_certificate(
             .operators()
             .get(&id)
             .ok_or_else(|| rejected(&Rejection::UnknownOperator { id }))?;
-        let leaf = issue_until(
-            cluster,
-            manager.keyring.member_key(),
-            holder,
-            csr,
-            operator.not_after,
-            None,
-        )
-        .map_err(|error| internal("cannot issue a certificate", error))?;
+        let leaf = issue_until(cluster, &manager.keyring, holder, csr, operator.not_after, None)
+            .map_err(|error| internal("cannot issue a certificate", error))?;
         Ok(certificate_reply(state, cluster, operator, leaf))
     })
 }

@@ -8,7 +8,6 @@ use keyhole_wire::status::question;
 use tonic::Status;
 
 use crate::authz::AuthorizedOperator;
-use crate::certificates::inspect;
 use crate::manager::Manager;
 use crate::values::{run_blocking, stored_value};
 
@@ -35,7 +34,7 @@ pub(super) fn split_pairs(
 ) -> Result<Vec<String>, Status> {
     let keys = |key: ValueKey| {
         let value = stored_value(manager, by, key.secret, key.version)?;
-        Ok::<_, Status>(value.map(|value| inspect(value.as_slice()).keys).unwrap_or_default())
+        Ok::<_, Status>(value.map(|value| value.facts().keys).unwrap_or_default())
     };
     let mut warnings = Vec::new();
     for service in manager.read_scoped(by, |scoped| changed_pins(scoped, command)) {

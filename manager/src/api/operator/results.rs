@@ -5,14 +5,9 @@
 
 use std::fmt::Display;
 
-use keyhole_domain::{
-    MAX_RESULTS_BYTES, ParsedTemplate, Placeholder, SecretId, ValueKey, Version, min_level,
-};
+use keyhole_domain::{MAX_RESULTS_BYTES, Placeholder, SecretId, ValueKey, Version, min_level};
 use keyhole_proto::v1;
-use keyhole_render::{
-    RenderedTemplate, TemplateRenderError, is_one_terminated_line, render_template,
-};
-use keyhole_secmem::SecretBytes;
+use keyhole_render::TemplateRenderError;
 use keyhole_state::plan::results::{
     PendingResult, RenderBudget, StoredTemplate, affected_templates,
 };
@@ -23,11 +18,9 @@ use super::replies::WriteReport;
 use super::to_status;
 use crate::authz::AuthorizedOperator;
 use crate::manager::Manager;
+use crate::seal::{OpaqueTemplate, OpaqueValue, RenderedValue, SealingKey};
 use crate::status::{internal, rejected};
-use crate::values::{EmptyValue, SealingKey, open_stored, run_blocking};
-
-/// The last line of one PEM block, joined to the first line of the next.
-const JOINED_PEM_BLOCKS: &[u8] = b"----------BEGIN ";
+use crate::values::{EmptyValue, open_stored, run_blocking, seal_for_log, sealing_key};
 
 /// Why a result was not rendered.
 #[derive(Debug)]
@@ -61,20 +54,20 @@ pub(super) fn render_one(
     pending: &PendingResult,
     manager: &Manager,
     by: &AuthorizedOperator,
-    template: &ParsedTemplate<'_>,
+    template: &OpaqueTemplate<'_>,
     budget: &mut RenderBudget,
-) -> Result<(SecretBytes, Vec<String>), RenderError> {
+) -> Result<(OpaqueValue, Vec<String>), RenderError> {
     let bytes = template
         .work_bytes(|number| pending.inputs.get(number).map_or(0, |input| input.value.size()));
     budget.spend(bytes).map_err(to_status)?;
-    let open = |number: usize| -> Result<SecretBytes, Status> {
+    let open = |number: usize| -> Result<OpaqueValue, Status> {
         let input = pending
             .inputs
             .get(number)
             .ok_or_else(|| internal("a template input is missing", number))?;
         open_stored(manager, by, input.key, &input.value)
     };
-    let rendered = render_template(template, open).map_err(|error| match error {
+    let rendered = template.render(open).map_err(|error| match error {
         TemplateRenderError::Input(status) => status.into(),
         TemplateRenderError::Value(placeholder, fault) => {
             blocked_error(pending, placeholder, &fault)
@@ -85,12 +78,12 @@ pub(super) fn render_one(
     Ok((rendered.value, warnings))
 }
 
-fn warnings(pending: &PendingResult, rendered: &RenderedTemplate<'_>) -> Vec<String> {
+fn warnings(pending: &PendingResult, rendered: &RenderedValue<'_>) -> Vec<String> {
     if let Some(field) = pending.field_label() {
         if rendered.value.is_empty() {
             return vec![format!("{field} is empty")];
         }
-        if is_one_terminated_line(&rendered.value) {
+        if rendered.value.is_one_terminated_line() {
             return vec![format!(
                 "{field} ends with a newline, which programs will read as part of the value"
             )];
@@ -111,9 +104,8 @@ fn warnings(pending: &PendingResult, rendered: &RenderedTemplate<'_>) -> Vec<Str
             .find(|placeholder| !is_rotation || pending.inputs[placeholder.input].is_new);
         warnings.extend(first.map(|placeholder| pending.describe(placeholder, &problem)));
     }
-    let mut pieces = rendered.value.as_slice().windows(JOINED_PEM_BLOCKS.len());
     if let Some(name) = &pending.name
-        && pieces.any(|piece| piece == JOINED_PEM_BLOCKS)
+        && rendered.value.joins_pem_blocks()
     {
         warnings.push(format!(
             "template {name} joins two PEM blocks in one line, so TLS will fail; put each \
@@ -139,10 +131,10 @@ fn refuse_empty_field(pending: &PendingResult) -> Result<(), RenderError> {
 pub(super) fn seal(
     pending: &PendingResult,
     key: &SealingKey,
-    value: SecretBytes,
+    value: OpaqueValue,
 ) -> Result<RotateItem, Status> {
     let ValueKey { secret: id, version } = pending.key;
-    Ok(RotateItem { id, version, value: key.seal(pending.key, value, None)? })
+    Ok(RotateItem { id, version, value: seal_for_log(key, pending.key, value, None)? })
 }
 
 fn blocked_error(
@@ -189,8 +181,8 @@ fn render_all(
             ValueKey { version: Version::TEMPLATE, ..pending.key },
             &text,
         )?;
-        let template = ParsedTemplate::parse(text.as_slice())
-            .map_err(|error| internal("cannot read a stored template", error))?;
+        let template =
+            text.as_template().map_err(|error| internal("cannot read a stored template", error))?;
         let (value, warnings) = render_one(&pending, manager, by, &template, budget)?;
         let current = open_stored(manager, by, current.key, &current.value)?;
         if value.is_empty() && !current.is_empty() && empty == EmptyValue::Refused {
@@ -201,7 +193,7 @@ fn render_all(
             continue;
         }
 
-        let result = seal(&pending, &SealingKey::current(manager, by)?, value)?;
+        let result = seal(&pending, &sealing_key(manager, by)?, value)?;
         size += result.value.size();
         if size > MAX_RESULTS_BYTES {
             return Err(rejected(&Rejection::ResultsTooLarge).into());

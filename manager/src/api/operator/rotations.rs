@@ -27,9 +27,9 @@ use crate::authz::{Authorized, AuthorizedOperator, act};
 use crate::clock;
 use crate::manager::{AppliedCommand, Manager, entropy};
 use crate::rollouts::sanitize;
-use crate::seal::{InputOpener, InputPurpose};
+use crate::seal::InputPurpose;
 use crate::status::{invalid, rejected};
-use crate::values::{open_sent, seal_info};
+use crate::values::{input_opener, open_sent};
 
 /// This long after a delivery, it is normal that a program still has the old version.
 const READ_GRACE: Duration = Duration::from_secs(10);
@@ -288,8 +288,7 @@ async fn deliver(
         let version = manager.view(by, |state| {
             state.secrets().get(&id).map_or(Version::FIRST, |secret| secret.last.next())
         });
-        let info = seal_info(manager, by);
-        let opener = &mut InputOpener::new(&manager.input_key, &info);
+        let opener = &mut input_opener(manager, by);
         let sent = delivery.value.as_ref();
         let value = open_sent(opener, InputPurpose::Rotate, name.as_str(), sent, options.empty)?;
         let RotateItem { value, .. } =

@@ -21,14 +21,13 @@ use super::write::{
     requested_expiry, write,
 };
 use crate::authz::{Authorized, AuthorizedOperator, act};
-use crate::certificates::certificates;
 use crate::codec::revision_out;
 use crate::labels;
 use crate::manager::{CommandRefusal, LIST_PAGE_SIZE, MAX_PROPOSE_ATTEMPTS, Manager};
 use crate::rollouts::sanitize;
-use crate::seal::{InputOpener, InputPurpose};
+use crate::seal::InputPurpose;
 use crate::status::{invalid, rejected};
-use crate::values::{EmptyValue, open_sent, seal_info, stored_value};
+use crate::values::{EmptyValue, input_opener, open_sent, stored_value};
 
 /// A grant is often removed just before its secret, so connected nodes get this long to confirm that.
 const CONFIRMATION_TIMEOUT: Duration = Duration::from_secs(1);
@@ -43,7 +42,7 @@ pub(super) async fn seal_key(
     Ok(v1::SealKey {
         cluster: manager.own.cluster.to_string(),
         manager: manager.own.manager.to_string(),
-        public_key: manager.input_key.public().as_bytes().to_vec().into(),
+        public_key: manager.input_key.public().to_vec().into(),
         sequences: true,
         origins: true,
         level: manager.view(by, State::level),
@@ -64,8 +63,7 @@ pub(super) async fn create(
         ..WriteOptions::default()
     };
     let mut plan = |versions: &mut NewVersions<'_>, _: &Written| {
-        let info = seal_info(manager, by);
-        let opener = &mut InputOpener::new(&manager.input_key, &info);
+        let opener = &mut input_opener(manager, by);
         let sent = request.value.as_ref();
         let value = open_sent(opener, InputPurpose::Create, &request.name, sent, options.empty)?;
         let (_, command) = versions.create(name.clone(), labels.clone(), value)?;
@@ -92,8 +90,7 @@ pub(super) async fn rotate(
     };
     let mut plan = |versions: &mut NewVersions<'_>, _: &Written| {
         let keys = manager.read_scoped(by, |scoped| next_versions(scoped, &request))?;
-        let info = seal_info(manager, by);
-        let opener = &mut InputOpener::new(&manager.input_key, &info);
+        let opener = &mut input_opener(manager, by);
         let mut items = Vec::new();
         for (item, key) in request.items.iter().zip(keys) {
             let sent = item.value.as_ref();
@@ -311,7 +308,7 @@ pub(super) async fn inspect(
         && let Ok(Some(value)) = stored_value(manager, by, key.secret, key.version)
     {
         info.certificate =
-            certificates(value.as_slice()).first().map(|first| v1::secret_info::CertificateNames {
+            value.certificates().first().map(|first| v1::secret_info::CertificateNames {
                 subject: sanitize(&first.subject),
                 issuer: sanitize(&first.issuer),
             });

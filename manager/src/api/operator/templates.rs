@@ -5,11 +5,8 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use keyhole_audit::SecretVersionRef;
-use keyhole_domain::{
-    Labels, ParsedTemplate, Revision, SecretId, SecretName, ValueKey, Version, min_level,
-};
+use keyhole_domain::{Labels, Revision, SecretId, SecretName, ValueKey, Version, min_level};
 use keyhole_proto::v1;
-use keyhole_secmem::SecretBytes;
 use keyhole_state::plan::labels::edit_labels;
 use keyhole_state::plan::results::{PendingResult, TemplateInput};
 use keyhole_state::{
@@ -23,9 +20,11 @@ use super::{results, to_status};
 use crate::authz::{Authorized, AuthorizedOperator, act};
 use crate::codec::revision_out;
 use crate::manager::{Manager, entropy};
-use crate::seal::{InputOpener, InputPurpose};
+use crate::seal::{InputPurpose, OpaqueTemplate, OpaqueValue};
 use crate::status::{internal, invalid, rejected};
-use crate::values::{EmptyValue, SealingKey, open_sent, open_stored, run_blocking, seal_info};
+use crate::values::{
+    EmptyValue, input_opener, open_sent, open_stored, run_blocking, seal_for_log, sealing_key,
+};
 
 /// The log index that a command expects of a secret that does not exist yet.
 const NEW_SECRET_INDEX: u64 = 0;
@@ -48,8 +47,7 @@ pub(super) async fn apply(
     let mut replies = vec![AppliedItem::default(); request.items.len()];
     let mut plan = |versions: &mut NewVersions<'_>, written: &Written| {
         let done: BTreeSet<&str> = written.secrets.iter().map(|secret| &*secret.id).collect();
-        let info = seal_info(manager, by);
-        let opener = &mut InputOpener::new(&manager.input_key, &info);
+        let opener = &mut input_opener(manager, by);
         let mut independent = Vec::new();
         for (item, reply) in request.items.iter().zip(&mut replies) {
             let sent = item.value.as_ref();
@@ -76,11 +74,11 @@ fn plan_template(
     by: &Authorized<act::ApplySecrets>,
     request: &v1::ApplySecretsRequest,
     name: &str,
-    text: SecretBytes,
+    text: OpaqueValue,
     versions: &mut NewVersions<'_>,
 ) -> Reply<(AppliedItem, Option<Command>)> {
-    let template = ParsedTemplate::parse(text.as_slice())
-        .map_err(|error| invalid(format!("template {name}, {error}")))?;
+    let template =
+        text.as_template().map_err(|error| invalid(format!("template {name}, {error}")))?;
     let (existing, stored, inputs, incarnation) = manager.read_scoped(by, |scoped| {
         let existing = scoped.find_secret(name, LookupIntent::Grant).ok().cloned();
         let stored = existing.as_ref().and_then(|secret| scoped.state.template(secret.id)).cloned();
@@ -133,11 +131,11 @@ fn plan_template(
 fn find_inputs(
     scoped: ScopedState<'_>,
     name: &str,
-    template: &ParsedTemplate<'_>,
+    template: &OpaqueTemplate<'_>,
     aliases: &BTreeMap<String, String>,
 ) -> Reply<Vec<TemplateInput>> {
     let mut inputs = Vec::new();
-    for input in &template.inputs {
+    for input in template.inputs() {
         let input = aliases.get(input.as_str()).map_or(input.as_str(), String::as_str);
         let secret = scoped.find_secret(input, LookupIntent::Grant).ok();
         let Some(current) = secret.and_then(|secret| TemplateInput::current(scoped, secret)) else {
@@ -155,7 +153,7 @@ fn is_unchanged(
     by: &Authorized<act::ApplySecrets>,
     stored: &Template,
     inputs: &[TemplateInput],
-    text: &SecretBytes,
+    text: &OpaqueValue,
 ) -> Reply<bool> {
     let has_same_inputs = stored.inputs.iter().eq(inputs.iter().map(|input| &input.key.secret));
     let key = ValueKey { secret: stored.secret, version: Version::TEMPLATE };
@@ -178,15 +176,15 @@ pub(super) fn new_template(
     name: SecretName,
     existing: Option<&Secret>,
     inputs: Vec<TemplateInput>,
-    text: &SecretBytes,
+    text: &OpaqueValue,
     field: Option<String>,
 ) -> Reply<(NewTemplate, Vec<String>)> {
     let value_key = match existing {
         Some(secret) => ValueKey { secret: secret.id, version: secret.last.next() },
         None => ValueKey { secret: SecretId::from_entropy(entropy()?), version: Version::FIRST },
     };
-    let template = ParsedTemplate::parse(text.as_slice())
-        .map_err(|error| invalid(format!("template {name}, {error}")))?;
+    let template =
+        text.as_template().map_err(|error| invalid(format!("template {name}, {error}")))?;
     if template.needs_level_3() && manager.view(by, State::level) < min_level::EXTENDED_FUNCTIONS {
         let what = "a template with base64decode, properties or env".to_owned();
         return Err(rejected(&Rejection::NeedsLevel {
@@ -195,7 +193,7 @@ pub(super) fn new_template(
         }));
     }
 
-    let key = SealingKey::current(manager, by)?;
+    let key = sealing_key(manager, by)?;
     let pending = PendingResult { key: value_key, name: Some(name.to_string()), inputs, field };
     let (value, mut warnings) = run_blocking(|| {
         results::render_one(&pending, manager, by, &template, &mut Default::default())
@@ -204,17 +202,15 @@ pub(super) fn new_template(
     for (line, warning) in template.warnings() {
         warnings.push(format!("template {name}, line {line}: {warning}"));
     }
-    if template.inputs.is_empty() {
+    if template.inputs().is_empty() {
         warnings.push(format!(
             r#"template {name} has no {{{{ secret "NAME" }}}}, so it stays as it is"#
         ));
     }
 
-    let text = key.seal(
-        ValueKey { version: Version::TEMPLATE, ..value_key },
-        copy_to_locked_memory(text.as_slice())?,
-        None,
-    )?;
+    let copy = text.try_clone().map_err(|error| internal("cannot render a template", error))?;
+    let text =
+        seal_for_log(&key, ValueKey { version: Version::TEMPLATE, ..value_key }, copy, None)?;
     let inputs = pending.inputs.iter().map(|input| input.key).collect();
     let expected = existing.map_or(NEW_SECRET_INDEX, |secret| secret.index);
     Ok((
@@ -229,8 +225,4 @@ pub(super) fn new_template(
         },
         warnings,
     ))
-}
-
-pub(super) fn copy_to_locked_memory(bytes: &[u8]) -> Reply<SecretBytes> {
-    SecretBytes::concat(&[bytes]).map_err(|error| internal("cannot render a template", error))
 }

@@ -1,15 +1,15 @@
 //! Renders the results of templates for the services that have fallen back.
 
-use keyhole_domain::{ParsedTemplate, ServiceId, ValueKey, Version};
-use keyhole_render::{TemplateRenderError, render_template};
-use keyhole_secmem::SecretBytes;
+use keyhole_domain::{ServiceId, ValueKey, Version};
+use keyhole_render::TemplateRenderError;
 use keyhole_state::{Command, FallbackResult, RenderedResult, RotateItem, State};
 use tonic::Status;
 
 use crate::authz::{Authorized, OwnWork};
 use crate::manager::Manager;
+use crate::seal::OpaqueValue;
 use crate::status::internal;
-use crate::values::{SealingKey, open_stored, run_blocking, stored_value};
+use crate::values::{open_stored, run_blocking, seal_for_log, sealing_key, stored_value};
 
 struct DueResult {
     service: ServiceId,
@@ -63,7 +63,7 @@ impl DueResult {
         }
         let version = self.last.next();
         let key = ValueKey { secret: id, version };
-        let value = SealingKey::current(manager, by)?.seal(key, value, None)?;
+        let value = seal_for_log(&sealing_key(manager, by)?, key, value, None)?;
         Ok(RenderedResult::Changed(RotateItem { id, version, value }))
     }
 
@@ -72,19 +72,19 @@ impl DueResult {
         &self,
         manager: &Manager,
         by: &Authorized<OwnWork>,
-    ) -> Result<Option<SecretBytes>, Status> {
+    ) -> Result<Option<OpaqueValue>, Status> {
         let removed = || Status::aborted("a template or its input has just been removed");
         let text =
             manager.view(by, |state| Some(state.template(self.current.secret)?.text.clone()));
         let key = ValueKey { version: Version::TEMPLATE, ..self.current };
         let text = open_stored(manager, by, key, &*text.ok_or_else(removed)?)?;
-        let template = ParsedTemplate::parse(text.as_slice())
-            .map_err(|error| internal("cannot read a stored template", error))?;
+        let template =
+            text.as_template().map_err(|error| internal("cannot read a stored template", error))?;
         let open = |number: usize| {
             let input = self.inputs.get(number).ok_or_else(removed)?;
             stored_value(manager, by, input.secret, input.version)?.ok_or_else(removed)
         };
-        match render_template(&template, open) {
+        match template.render(open) {
             Ok(rendered) => Ok(Some(rendered.value)),
             Err(TemplateRenderError::Value(..)) => Ok(None),
             Err(TemplateRenderError::Input(status)) => Err(status),

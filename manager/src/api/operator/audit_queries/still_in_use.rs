@@ -6,13 +6,13 @@ use futures::stream::{self, StreamExt};
 use keyhole_domain::{SecretId, ValueKey, Version};
 use keyhole_evidence::{Holder, Reports, StillInUse, holders, nodes_to_poll, still_in_use};
 use keyhole_proto::v1;
-use keyhole_secmem::SecretBytes;
 use keyhole_state::Secret;
 use tonic::Status;
 
 use super::By;
 use crate::manager::Manager;
 use crate::node_reports::HolderReports;
+use crate::seal::OpaqueValue;
 use crate::values::open_stored;
 
 /// How many secrets the nodes are asked about at the same time.
@@ -87,7 +87,7 @@ fn first_versions_of_values(
     by: &By,
     secret: &Secret,
 ) -> Result<BTreeMap<Version, Version>, Status> {
-    let mut values: Vec<(Version, SecretBytes)> = Vec::new();
+    let mut values: Vec<(Version, OpaqueValue)> = Vec::new();
     let mut firsts = BTreeMap::new();
     for (version, stored) in secret.versions.iter() {
         let value =

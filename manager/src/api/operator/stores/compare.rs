@@ -3,7 +3,6 @@
 use keyhole_domain::{SecretId, ValueKey, Version};
 use keyhole_proto::v1;
 use keyhole_proto::v1::follow_store_request::Write;
-use keyhole_secmem::SecretBytes;
 use keyhole_state::plan::store_sync::known_fields;
 use keyhole_state::{ItemSync, NewField, StoreItem};
 
@@ -11,9 +10,9 @@ use super::{By, Reply, authorize_section};
 use crate::api::operator::to_status;
 use crate::api::operator::write::NewVersions;
 use crate::manager::{Manager, entropy};
-use crate::seal::{InputOpener, InputPurpose};
+use crate::seal::{InputPurpose, OpaqueValue};
 use crate::status::invalid;
-use crate::values::{EmptyValue, is_stored_as, open_sent, seal_info};
+use crate::values::{EmptyValue, input_opener, is_stored_as, open_sent};
 
 /// Returns what has to be written for an item, and adds its new values to `versions`.
 pub(super) fn compare(
@@ -71,9 +70,8 @@ pub(super) fn compare(
     Ok(sync)
 }
 
-fn open_values(manager: &Manager, by: &By, request: &Write) -> Reply<Vec<SecretBytes>> {
-    let info = seal_info(manager, by);
-    let mut opener = InputOpener::new(&manager.input_key, &info);
+fn open_values(manager: &Manager, by: &By, request: &Write) -> Reply<Vec<OpaqueValue>> {
+    let mut opener = input_opener(manager, by);
     let mut values = Vec::new();
     for field in &request.fields {
         let sealed = field.value.as_ref();

@@ -7,7 +7,6 @@ use std::collections::BTreeMap;
 
 use keyhole_domain::{Labels, SecretId, SecretName, Timestamp, ValueKey, Version, min_level};
 use keyhole_evidence::{database_admin_warnings, idle_project_warnings};
-use keyhole_secmem::SecretBytes;
 use keyhole_state::plan::key_pairs::{KeyPairs, MismatchPolicy, PairFindings, PublicKeys};
 use keyhole_state::plan::results::RenderBudget;
 use keyhole_state::plan::values::{ValueFacts, ValueFinding};
@@ -20,10 +19,10 @@ use crate::api::operator::replies::WriteReport;
 use crate::api::operator::results::{RenderError, render_results};
 use crate::api::operator::to_status;
 use crate::authz::AuthorizedOperator;
-use crate::certificates::inspect;
 use crate::clock;
 use crate::manager::{Manager, entropy};
-use crate::values::{SealingKey, open_stored, stored_value};
+use crate::seal::{OpaqueValue, SealingKey};
+use crate::values::{open_stored, seal_for_log, sealing_key, stored_value};
 
 /// The size of the smallest private key, which is one for Ed25519 in DER.
 const MIN_KEY_BYTES: u64 = 48;
@@ -77,7 +76,7 @@ impl<'a> NewVersions<'a> {
             manager,
             by,
             options,
-            key: SealingKey::current(manager, by)?,
+            key: sealing_key(manager, by)?,
             has_expiry_fields: manager.view(by, State::level) >= min_level::EXPIRY_FIELDS,
             values: BTreeMap::new(),
             new_results: Vec::new(),
@@ -90,13 +89,13 @@ impl<'a> NewVersions<'a> {
         &mut self,
         name: &str,
         key: ValueKey,
-        value: SecretBytes,
+        value: OpaqueValue,
     ) -> Reply<RotateItem> {
-        let facts = inspect(value.as_slice());
+        let facts = value.facts();
         let expires_at = facts.expiry(self.options.expires_at);
         let (field, late) =
             if self.has_expiry_fields { (expires_at, None) } else { (None, expires_at) };
-        let value = self.key.seal(key, value, field)?;
+        let value = seal_for_log(&self.key, key, value, field)?;
         let item = RotateItem { id: key.secret, version: key.version, value };
 
         let mut checked = check(name, &facts, self.options.expires_at);
@@ -114,7 +113,7 @@ impl<'a> NewVersions<'a> {
         &mut self,
         name: SecretName,
         mut labels: Labels,
-        value: SecretBytes,
+        value: OpaqueValue,
     ) -> Reply<(SecretId, Command)> {
         let id = SecretId::from_entropy(entropy()?);
         let key = ValueKey { secret: id, version: Version::FIRST };
@@ -128,7 +127,7 @@ impl<'a> NewVersions<'a> {
     /// Adds a stored version that becomes current again.
     pub(crate) fn restore(&mut self, item: &RotateItem) -> Reply<()> {
         let key = ValueKey { secret: item.id, version: item.version };
-        let facts = inspect(open_stored(self.manager, self.by, key, &item.value)?.as_slice());
+        let facts = open_stored(self.manager, self.by, key, &item.value)?.facts();
         let stored = self.manager.view(self.by, |state| {
             let secret = state.secrets().get(&item.id)?;
             Some((secret.name.to_string(), secret.expiry(item.version)))
@@ -142,8 +141,8 @@ impl<'a> NewVersions<'a> {
     }
 
     /// Adds a secret that already has its value, which may be one half of a pair.
-    pub(crate) fn keep(&mut self, id: SecretId, value: &SecretBytes) -> ValueFacts {
-        let facts = inspect(value.as_slice());
+    pub(crate) fn keep(&mut self, id: SecretId, value: &OpaqueValue) -> ValueFacts {
+        let facts = value.facts();
         self.values.entry(id).or_default().keys = Some(facts.keys.clone());
         facts
     }
@@ -244,7 +243,7 @@ impl<'a> NewVersions<'a> {
         let mut pairs = manager.view(by, |state| KeyPairs::new(state, versions));
         for (name, item) in results {
             let key = ValueKey { secret: item.id, version: item.version };
-            let facts = inspect(open_stored(manager, by, key, &item.value)?.as_slice());
+            let facts = open_stored(manager, by, key, &item.value)?.facts();
             if let Some(ValueFinding::Expired(text)) = facts.check(name, None, clock::now()) {
                 warnings.push(text);
             }
@@ -266,7 +265,7 @@ impl<'a> NewVersions<'a> {
         });
         let Some(version) = version else { return Ok(PublicKeys::default()) };
         let value = stored_value(self.manager, self.by, id, version)?;
-        Ok(value.map(|value| inspect(value.as_slice()).keys).unwrap_or_default())
+        Ok(value.map(|value| value.facts().keys).unwrap_or_default())
     }
 }
 

@@ -7,39 +7,107 @@ use std::iter;
 
 use age::secrecy::SecretString;
 use age::{Encryptor, pq, scrypt};
+use keyhole_domain::Timestamp;
 use keyhole_domain::passphrase::whole_text;
-use keyhole_domain::{ClusterId, Timestamp};
 use keyhole_proto::v1;
 use keyhole_proto::v1::backup_record::Record;
-use keyhole_secmem::SecretBytes;
-use keyhole_state::{Cluster, Row};
+use keyhole_state::{ActionKind, Cluster, Row, State};
 use prost::Message;
+use tonic::Status;
 use zeroize::Zeroizing;
 
 use super::{FORMAT, HashingStream, MAGIC, MAX_RECORD, WORK_FACTOR};
+use crate::audit::AuditLog;
+use crate::authz::{Authorized, act};
 use crate::codec::decode_row;
 use crate::raft::SnapshotData;
-use crate::seal::{KeyPurpose, MemberKey};
+use crate::seal::{InputOpener, KeyPurpose, Keyring};
+use crate::status::{invalid, rejected};
 use crate::store::LogPosition;
 
 /// Approximate size of a record with rows, in bytes.
 const BATCH_BYTES: usize = 1 << 20;
+/// The largest number of recipients. Nobody is expected to have more.
+pub(crate) const MAX_RECIPIENTS: usize = 64;
 
-/// What a backup is encrypted with.
-pub(crate) enum BackupEncryption {
+/// What a backup is encrypted with, as chosen by a caller who may have one.
+pub(crate) struct BackupEncryption(Target);
+
+/// A [`BackupEncryption`] whose costly part is done.
+pub(crate) struct BackupEncryptor(Encryptor);
+
+impl BackupEncryption {
+    /// Checks that the caller may have a backup for the recipients of its request, and audits a refusal.
+    pub(crate) fn requested(
+        by: &Authorized<act::Backup>,
+        state: &State,
+        audit: &AuditLog,
+        request: &v1::BackupRequest,
+        opener: InputOpener<'_>,
+    ) -> Result<Self, Status> {
+        let allowed = match by.subject().id() {
+            Some(id) => state
+                .admit_operator(id, ActionKind::Backup)
+                .and_then(|operator| operator.check_recipients(&request.recipients)),
+            None => Ok(()),
+        };
+        if let Err(rejection) = allowed {
+            audit.record_refusal(by.actor(), by.action(), &rejection.to_string());
+            return Err(rejected(&rejection));
+        }
+        Target::requested(request, opener).map(Self)
+    }
+
+    /// For a passphrase, this needs 128 MiB of memory until it returns. It blocks its thread, so do not
+    /// call it in an async task.
+    pub(crate) fn encryptor(self) -> io::Result<BackupEncryptor> {
+        self.0.encryptor().map(BackupEncryptor)
+    }
+}
+
+/// Fails unless one backup can be encrypted to all of these.
+pub(crate) fn check_recipients(texts: &[String]) -> Result<(), String> {
+    Target::recipients(texts).map(drop)
+}
+
+enum Target {
     Passphrase(SecretString),
     /// The public keys of one or more recipients. Each recipient can open the backup with their own
     /// private key.
     Recipients(Vec<Box<dyn age::Recipient + Send>>),
 }
 
-impl BackupEncryption {
+impl Target {
+    fn requested(request: &v1::BackupRequest, opener: InputOpener<'_>) -> Result<Self, Status> {
+        match (&request.passphrase, request.recipients.as_slice()) {
+            (None, []) => Err(invalid("give a passphrase or recipients to encrypt the backup")),
+            (Some(_), [_, ..]) => {
+                Err(invalid("a backup is encrypted to a passphrase or to recipients, not to both"))
+            }
+            (None, recipients) if recipients.len() > MAX_RECIPIENTS => Err(invalid(format!(
+                "{} recipients given; the limit is {MAX_RECIPIENTS}",
+                recipients.len()
+            ))),
+            (None, recipients) => Self::recipients(recipients).map_err(invalid),
+            (Some(sealed), []) => {
+                let opened = opener.open_passphrase(sealed).map_err(|error| {
+                    Status::failed_precondition(format!(
+                        "cannot decrypt the passphrase in the request ({error}); if the manager has \
+                         just restarted, run the command again"
+                    ))
+                })?;
+                let text = whole_text(opened.as_slice()).map_err(invalid)?;
+                Ok(Self::Passphrase(SecretString::from(text)))
+            }
+        }
+    }
+
     /// Parses the recipients of a request.
     ///
     /// # Errors
     /// One of the texts is not an age recipient, or some recipients are post-quantum and others are
     /// not. One file cannot be encrypted to both kinds.
-    pub(crate) fn recipients(texts: &[String]) -> Result<Self, String> {
+    fn recipients(texts: &[String]) -> Result<Self, String> {
         let post_quantum = texts.iter().filter(|text| is_post_quantum(text)).count();
         if ![0, texts.len()].contains(&post_quantum) {
             return Err(
@@ -51,18 +119,7 @@ impl BackupEncryption {
         texts.iter().map(|text| recipient(text)).collect::<Result<_, _>>().map(Self::Recipients)
     }
 
-    /// Accepts a passphrase, and strips a trailing newline.
-    ///
-    /// # Errors
-    /// What is wrong with the passphrase.
-    pub(crate) fn passphrase(bytes: &SecretBytes) -> Result<Self, &'static str> {
-        whole_text(bytes.as_slice()).map(|text| Self::Passphrase(SecretString::from(text)))
-    }
-
-    /// The encryptor for this passphrase or these recipients. For a passphrase, this function needs
-    /// 128 MiB of memory until it returns. It blocks its thread, so do not call it in an async
-    /// task.
-    pub(crate) fn encryptor(self) -> io::Result<Encryptor> {
+    fn encryptor(self) -> io::Result<Encryptor> {
         let encryptor = match self {
             Self::Passphrase(passphrase) => {
                 let mut recipient = scrypt::Recipient::new(passphrase);
@@ -124,7 +181,7 @@ impl PendingBackup {
     /// async task.
     pub(crate) fn new(
         (position, rows): (LogPosition, SnapshotData),
-        own: &MemberKey,
+        own: &Keyring,
         at: Timestamp,
     ) -> io::Result<Self> {
         let mut count = 0;
@@ -159,8 +216,8 @@ impl PendingBackup {
 
     /// Writes the whole backup, encrypted. This function blocks its thread, so do not call it in an
     /// async task.
-    pub(crate) fn write(self, to: Encryptor, out: impl Write) -> io::Result<()> {
-        let mut out = HashingStream::new(to.wrap_output(out)?);
+    pub(crate) fn write(self, to: BackupEncryptor, out: impl Write) -> io::Result<()> {
+        let mut out = HashingStream::new(to.0.wrap_output(out)?);
         out.write_all(MAGIC)?;
         write_record(&mut out, Record::Header(self.header))?;
         write_record(&mut out, Record::Keys(self.keys))?;
@@ -171,17 +228,17 @@ impl PendingBackup {
     }
 }
 
-fn keys(cluster: &Cluster, own: &MemberKey) -> io::Result<v1::BackupKeys> {
+fn keys(cluster: &Cluster, own: &Keyring) -> io::Result<v1::BackupKeys> {
     // The buffers with the opened keys are wiped when they are freed, like all memory of a manager.
-    let open = |id: &ClusterId, purpose, sealed| {
-        let key = own.open(id, purpose, sealed).map_err(io::Error::other)?;
+    let open = |purpose, sealed| {
+        let key = own.open(cluster, purpose, sealed).map_err(io::Error::other)?;
         Ok::<_, io::Error>(key.as_slice().to_vec().into())
     };
     let mut keyring = std::collections::BTreeMap::new();
     for (epoch, sealed) in &cluster.keyring {
-        keyring.insert(*epoch, open(&cluster.id, KeyPurpose::Keyring(*epoch), sealed)?);
+        keyring.insert(*epoch, open(KeyPurpose::Keyring(*epoch), sealed)?);
     }
-    Ok(v1::BackupKeys { keyring, ca_key: open(&cluster.id, KeyPurpose::Ca, &cluster.ca_key)? })
+    Ok(v1::BackupKeys { keyring, ca_key: open(KeyPurpose::Ca, &cluster.ca_key)? })
 }
 
 /// Writes a record, but refuses a record that is too large to be read again.
@@ -235,10 +292,11 @@ mod tests {
     use std::sync::Arc;
 
     use keyhole_domain::{SecretId, Version};
+    use keyhole_secmem::SecretBytes;
     use keyhole_state::{SealedValue, SecretVersion};
 
     use super::*;
-    use crate::backup::{BackupError, BackupKey, BackupReader};
+    use crate::seal::backup::{BackupError, BackupKey, BackupReader};
     use age::secrecy::ExposeSecret;
 
     #[test]
@@ -247,8 +305,7 @@ mod tests {
         let other = "age1t7rxyev2z3rw82stdlrrepyc39nvn86l5078zqkf5uasdy86jp6svpy7pa";
         let recipients = [pq, other].map(str::to_owned);
         assert!(
-            BackupEncryption::recipients(&recipients)
-                .is_ok_and(|recipients| recipients.encryptor().is_ok())
+            Target::recipients(&recipients).is_ok_and(|recipients| recipients.encryptor().is_ok())
         );
     }
 
@@ -296,7 +353,7 @@ mod tests {
             BackupKey::Identities(SecretBytes::copy_and_wipe(&mut text).unwrap())
         };
         let opened = |format| {
-            let to = BackupEncryption::Recipients(vec![Box::new(identity.to_public())]);
+            let to = Target::Recipients(vec![Box::new(identity.to_public())]);
             let mut file = Vec::new();
             let mut out = to.encryptor().unwrap().wrap_output(&mut file).unwrap();
             out.write_all(MAGIC).unwrap();

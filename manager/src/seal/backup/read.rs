@@ -123,14 +123,12 @@ impl<R: Read> BackupReader<R> {
         &self.header
     }
 
-    #[must_use]
-    pub fn value_key(&self, epoch: u32) -> Option<&Key32> {
+    pub(super) fn value_key(&self, epoch: u32) -> Option<&Key32> {
         self.keyring.get(&epoch)
     }
 
     /// The key of the root CA (PKCS #8 DER).
-    #[must_use]
-    pub fn ca_key(&self) -> &SecretBytes {
+    pub(super) fn ca_key(&self) -> &SecretBytes {
         &self.ca_key
     }
 

@@ -5,14 +5,14 @@
 //! Invariant: keys leave this process only encrypted with `age`. A file that was cut off or changed
 //! is never accepted as a backup. The same holds for a file of another kind.
 
-mod chunks;
 mod passphrase;
 mod read;
+mod restore;
 mod write;
 
-pub(crate) use chunks::ChunkWriter;
 pub use read::{BackupError, BackupKey, BackupReader};
-pub(crate) use write::{BackupEncryption, PendingBackup};
+pub(crate) use restore::RestoredKeys;
+pub(crate) use write::{BackupEncryption, MAX_RECIPIENTS, PendingBackup, check_recipients};
 
 use std::io::{self, Read, Write};
 

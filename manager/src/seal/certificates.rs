@@ -33,7 +33,7 @@ pub(crate) struct Certificate {
     is_self_signed: bool,
 }
 
-pub(crate) fn inspect(value: &[u8]) -> ValueFacts {
+pub(super) fn inspect(value: &[u8]) -> ValueFacts {
     let certs = certificates(value);
     let key = private_key(value);
     let from_private_key = key.as_ref().and_then(derive_public_key);
@@ -139,7 +139,7 @@ fn embedded_key(value: &[u8]) -> Option<PrivateKeyDer<'static>> {
     Some(PrivateKeyDer::try_from(der.as_slice()).ok()?.clone_key())
 }
 
-pub(crate) fn certificates(value: &[u8]) -> Vec<Certificate> {
+pub(super) fn certificates(value: &[u8]) -> Vec<Certificate> {
     let mut search = Search { found: Vec::new(), attempts: 0 };
     match value {
         // Windows PowerShell writes UTF-16.

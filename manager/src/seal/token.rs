@@ -1,8 +1,6 @@
 //! Join tokens. Each token is derived from a key of the keyring and a random salt. So an operator
 //! can see a token again, although the replicated state has only the token's hash.
 
-use std::sync::Arc;
-
 use hkdf::Hkdf;
 use keyhole_domain::JoinTerms;
 use keyhole_secmem::Key32;
@@ -11,8 +9,8 @@ use keyhole_wire::token::JoinToken;
 use sha2::{Digest, Sha256};
 use zeroize::Zeroizing;
 
-use super::CaError;
-use crate::seal::{Keyring, KeyringError};
+use super::{Keyring, KeyringError};
+use crate::authz::{Authorized, act};
 
 const INFO: &[u8] = b"keyhole join token v1";
 
@@ -51,52 +49,89 @@ fn derive(
 }
 
 /// Generates a new token and returns its record for the state.
-pub(crate) fn new_token(
+pub(super) fn new_token(
     root: &[u8],
     role: TokenRole,
     epoch: u32,
-    key: Arc<Key32>,
-) -> Result<TokenRecord, CaError> {
+    key: &Key32,
+) -> Result<TokenRecord, KeyringError> {
     let mut salt = [0; 32];
     getrandom::fill(&mut salt)?;
     Ok(TokenRecord {
-        hash: derive(root, role, &key, &salt, None, JoinTerms::default()).hash(),
+        hash: derive(root, role, key, &salt, None, JoinTerms::default()).hash(),
         salt,
         epoch,
     })
 }
 
-/// The current join token for `role`, optionally with an `expiry` in Unix seconds.
-pub(crate) fn current_token(
-    cluster: &Cluster,
+/// A join token that this cluster has issued and not replaced.
+pub(crate) struct VerifiedToken {
     role: TokenRole,
-    keyring: &Keyring,
-    expiry: Option<u32>,
-    terms: JoinTerms,
-) -> Result<JoinToken, KeyringError> {
-    let record = match role {
-        TokenRole::Worker => &cluster.worker_token,
-        TokenRole::Manager => &cluster.manager_token,
-    };
-    let key = keyring.key(cluster, record.epoch)?;
-    Ok(derive(&cluster.ca_certificate, role, &key, &record.salt, expiry, terms))
+    /// In Unix seconds.
+    pub(crate) expiry: Option<u32>,
 }
 
-/// The role and the expiry of a genuine token. Each comparison takes constant time.
-pub(crate) fn verify_token(
-    cluster: &Cluster,
-    token: &JoinToken,
-    keyring: &Keyring,
-) -> Result<Option<(TokenRole, Option<u32>)>, KeyringError> {
-    for role in [TokenRole::Worker, TokenRole::Manager] {
-        for expiry in [None, Some(token.claimed_expiry())] {
-            let own = current_token(cluster, role, keyring, expiry, token.terms.clone())?;
-            if token.verify(&own.hash()) {
-                return Ok(Some((role, expiry)));
+impl VerifiedToken {
+    pub(crate) fn role(&self) -> TokenRole {
+        self.role
+    }
+}
+
+impl Keyring {
+    /// Generates the record of a token that replaces the current one.
+    pub(crate) fn new_token(
+        &self,
+        cluster: &Cluster,
+        role: TokenRole,
+    ) -> Result<TokenRecord, KeyringError> {
+        let key = self.key(cluster, cluster.epoch)?;
+        new_token(&cluster.ca_certificate, role, cluster.epoch, &key)
+    }
+
+    /// The current join token for `role`, optionally with an `expiry` in Unix seconds. That of managers
+    /// leads to all values, so only its own request gets it.
+    pub(crate) fn reveal_token(
+        &self,
+        _: &Authorized<act::JoinToken>,
+        cluster: &Cluster,
+        role: TokenRole,
+        expiry: Option<u32>,
+        terms: JoinTerms,
+    ) -> Result<JoinToken, KeyringError> {
+        self.current_token(cluster, role, expiry, terms)
+    }
+
+    fn current_token(
+        &self,
+        cluster: &Cluster,
+        role: TokenRole,
+        expiry: Option<u32>,
+        terms: JoinTerms,
+    ) -> Result<JoinToken, KeyringError> {
+        let record = match role {
+            TokenRole::Worker => &cluster.worker_token,
+            TokenRole::Manager => &cluster.manager_token,
+        };
+        let key = self.key(cluster, record.epoch)?;
+        Ok(derive(&cluster.ca_certificate, role, &key, &record.salt, expiry, terms))
+    }
+
+    /// Each comparison takes constant time.
+    pub(crate) fn verify_token(
+        &self,
+        cluster: &Cluster,
+        token: &JoinToken,
+    ) -> Result<Option<VerifiedToken>, KeyringError> {
+        for role in [TokenRole::Worker, TokenRole::Manager] {
+            for expiry in [None, Some(token.claimed_expiry())] {
+                let own = self.current_token(cluster, role, expiry, token.terms.clone())?;
+                if token.verify(&own.hash()) {
+                    return Ok(Some(VerifiedToken { role, expiry }));
+                }
             }
         }
+        Ok(None)
     }
-    Ok(None)
 }
 
 #[cfg(test)]
@@ -105,8 +140,8 @@ mod tests {
 
     #[test]
     fn a_token_is_derived_from_its_record_and_differs_by_role_and_salt() {
-        let key = Arc::new(Key32::generate().unwrap());
-        let record = |role| new_token(b"root", role, 1, key.clone()).unwrap();
+        let key = Key32::generate().unwrap();
+        let record = |role| new_token(b"root", role, 1, &key).unwrap();
         let one = record(TokenRole::Worker);
         let again = derive(b"root", TokenRole::Worker, &key, &one.salt, None, JoinTerms::default());
         assert!(again.verify(&one.hash) && again.pins(b"root"));
