@@ -1,9 +1,9 @@
 //! The only part of a manager that can decrypt a value or a key of the cluster. To *seal* is to encrypt
-//! for storage or for one receiver.
+//! for storage or for one receiver. `docs/spec/trusted-code.md` is the guide for reviewers.
 //!
 //! Invariant: nothing that leaves this module gives access to the bytes of a value, of a value key, or of
 //! the key that opens those. A value leaves it as an [`OpaqueValue`], or sealed for a recipient whose
-//! proof the operation takes.
+//! proof the operation takes. `scripts/check` keeps decryption out of the other modules.
 
 pub mod backup;
 mod ca_key;
