@@ -21,7 +21,7 @@ use keyhole_domain::min_level;
 use keyhole_proto::v1;
 use keyhole_terminal::console::{Console, for_each};
 use keyhole_terminal::failure::Failure;
-use keyhole_terminal::prompt::confirm;
+use keyhole_terminal::prompt::{confirm, send_confirmed};
 use keyhole_terminal::render::datum::Datum;
 use keyhole_terminal::render::filter::{Filter, FilterSubject};
 use keyhole_terminal::render::inspect::{InspectFormat, InspectOptions, pretty_lines};
@@ -201,10 +201,11 @@ impl OperatorCreateArgs {
             pods: self.pods,
             login: self.login.applied_to(None)?,
             replaces: None,
+            ask: false,
             recipients: self.recipient,
         };
         let Some(out) = self.out else {
-            return create_without_key(&mut manager, request, console).await;
+            return create_without_key(&mut manager, request, false, console).await;
         };
 
         let is_piped = out.as_os_str() == "-";
@@ -248,14 +249,19 @@ impl OperatorCreateArgs {
 async fn create_without_key(
     manager: &mut ManagerClient,
     request: v1::CreateOperatorRequest,
+    asks_nothing: bool,
     console: &mut Console,
 ) -> Result<(), Failure> {
     match request.login {
         Some(_) => manager.require_level(min_level::LOGINS, "--issuer").await?,
         None => manager.require_level(min_level::POD_OPERATORS, "--pods").await?,
     }
-    let name = request.name.clone();
-    let created = manager.api.create_operator(request).await.map_err(failure_about(&name))?;
+    let send = async |ask| {
+        let created =
+            manager.api.create_operator(v1::CreateOperatorRequest { ask, ..request.clone() });
+        created.await.map_err(failure_about(&request.name))
+    };
+    let created = send_confirmed(console, asks_nothing, send).await?;
     if let Some(warning) = &created.get_ref().warning {
         console.warn(warning);
     }

@@ -6,6 +6,7 @@
 
 mod copies;
 pub mod login;
+mod public_issuers;
 
 use std::fmt;
 

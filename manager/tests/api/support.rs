@@ -185,6 +185,7 @@ impl TestManager {
         }
         let request = v1::CreateOperatorRequest {
             replaces: None,
+            ask: false,
             name: name.to_owned(),
             role: role.into(),
             secrets: names.clone(),

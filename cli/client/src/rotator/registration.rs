@@ -216,6 +216,7 @@ async fn extend_operator(
     }
     let request = v1::CreateOperatorRequest {
         replaces: None,
+        ask: false,
         name: name.clone(),
         role: v1::OperatorRole::Rotator.into(),
         secrets,

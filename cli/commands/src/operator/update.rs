@@ -90,7 +90,7 @@ impl OperatorUpdateArgs {
             login: request.login.clone(),
             ..Default::default()
         });
-        create_without_key(&mut manager, request, console).await?;
+        create_without_key(&mut manager, request, self.force || !changes_rule, console).await?;
         if changes_rule {
             console.note(&format!("Its claims are now: {}", claims.join(", ")));
         }

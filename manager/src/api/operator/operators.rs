@@ -5,8 +5,9 @@
 
 use keyhole_domain::{NodeId, OperatorName, min_level};
 use keyhole_proto::v1;
-use keyhole_state::login::{ANY_REPOSITORY, PERSON_SESSION};
+use keyhole_state::login::PERSON_SESSION;
 use keyhole_state::{Cluster, Command, Operator, Rejection, Scope, State};
+use keyhole_wire::status::question;
 use keyhole_wire::tls::Role;
 use keyhole_wire::tls::certificate::{csr_public_key, public_key_digest};
 use tonic::Status;
@@ -56,6 +57,10 @@ pub(super) async fn create(
     let mut warning = None;
     if let Some(rule) = &operator.login {
         rule.validate().map_err(invalid)?;
+        let doubt = match rule.warning().map(str::to_owned) {
+            Some(doubt) if request.ask && rule.has_public_issuer() => return Err(question(doubt)),
+            doubt => doubt,
+        };
         operator.seconds = PERSON_SESSION.as_secs();
         operator.pods = None;
         warning = manager
@@ -65,7 +70,7 @@ pub(super) async fn create(
             .err()
             .map(|error| format!("{error}; nobody can log in until that is fixed"))
             .into_iter()
-            .chain(rule.admits_any_repository().then(|| ANY_REPOSITORY.to_owned()))
+            .chain(doubt)
             .reduce(|first, second| format!("{first}. Also, {second}"));
     }
     if !operator.has_key() {

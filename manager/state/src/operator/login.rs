@@ -7,6 +7,8 @@ use std::time::Duration;
 
 use keyhole_domain::LoginSubject;
 
+use super::public_issuers::PublicIssuer;
+
 pub const PERSON_SESSION: Duration = Duration::from_hours(8);
 const PIPELINE_SESSION: Duration = Duration::from_hours(1);
 const MAX_TOKEN_AGE_SECS: u64 = 600;
@@ -43,15 +45,15 @@ const REPOSITORY_CHOICES: [&str; 24] = [
     "workflow",
     "workflow_sha",
 ];
-/// Anybody can create a repository there.
-const PUBLIC_ISSUERS: [&str; 2] =
-    ["https://token.actions.githubusercontent.com", "https://gitlab.com"];
 /// These claims are never lists.
 const SINGLE_CLAIMS: [&str; 7] =
     ["email", "preferred_username", "project_id", "ref", "repository", "repository_id", "sub"];
 
-pub const ANY_REPOSITORY: &str = "any repository at this issuer can meet these claims; add a --claim for its \
+const ANY_REPOSITORY: &str = "any repository at this issuer can meet these claims; add a --claim for its \
     id, such as repository_id=42 on GitHub or project_id=42 on GitLab";
+const NO_OWNER: &str = "everybody shares this issuer, and another organisation can meet these claims; repeat \
+    them with a further --claim that names the owner, such as repository_id on GitHub, project_id on GitLab, \
+    organization_id on Buildkite, or repository on Codeberg";
 
 /// What the CLI needs to get an ID token. All of it is public.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
@@ -140,13 +142,25 @@ impl TokenClaims {
 }
 
 impl LoginRule {
-    pub fn admits_any_repository(&self) -> bool {
-        let mut names = self.claims.iter().map(|claim| claim.name.as_str());
-        names.all(|name| UNSPECIFIC_CLAIMS.contains(&name) || REPOSITORY_CHOICES.contains(&name))
+    /// Says how somebody else could meet the claims.
+    pub fn warning(&self) -> Option<&'static str> {
+        match PublicIssuer::find(&self.settings.issuer) {
+            Some(issuer) => {
+                let mut claims = self.claims.iter();
+                let has_owner = claims.any(|claim| issuer.names_owner(&claim.name, &claim.value));
+                (!has_owner).then_some(NO_OWNER)
+            }
+            None => self.has_only_choices().then_some(ANY_REPOSITORY),
+        }
     }
 
     pub fn has_public_issuer(&self) -> bool {
-        PUBLIC_ISSUERS.contains(&self.settings.issuer.trim_end_matches('/'))
+        PublicIssuer::find(&self.settings.issuer).is_some()
+    }
+
+    fn has_only_choices(&self) -> bool {
+        let mut names = self.claims.iter().map(|claim| claim.name.as_str());
+        names.all(|name| UNSPECIFIC_CLAIMS.contains(&name) || REPOSITORY_CHOICES.contains(&name))
     }
 
     fn values(&self, name: &str) -> BTreeSet<&str> {
@@ -178,7 +192,9 @@ impl LoginRule {
                  repository_id=42",
             );
         }
-        if self.admits_any_repository() && self.has_public_issuer() {
+        if self.has_only_choices()
+            && PublicIssuer::find(issuer).is_some_and(|issuer| issuer.refuses_choices)
+        {
             return Err(ANY_REPOSITORY);
         }
         if SINGLE_CLAIMS.iter().any(|name| self.values(name).len() > 1) {
@@ -328,6 +344,31 @@ mod tests {
             rule.settings.issuer = issuer.into();
             rule.claims.push(RequiredClaim { name: name.into(), value: value.into() });
             assert_eq!(rule.validate().is_ok(), is_valid, "{rule:?}");
+        }
+    }
+
+    #[test]
+    fn only_a_claim_for_the_owner_ends_the_warning_for_a_public_issuer() {
+        let github = "https://token.actions.githubusercontent.com";
+        for (issuer, name, value, is_open) in [
+            (github, "job_workflow_ref", "a/b/.github/workflows/c.yml@refs/heads/main", true),
+            (github, "repo_property_team", "ops", true),
+            (github, "sub", "environment:repository", true),
+            (github, "sub", "repo:a/b:pull_request", false),
+            (github, "sub", "repository_owner_id:7:environment:prod", false),
+            (github, "repository_id", "42", false),
+            ("https://gitlab.com/", "runner_id", "1", true),
+            ("https://gitlab.com", "groups_direct", "ops", false),
+            ("https://agent.buildkite.com", "pipeline_slug", "deploy", true),
+            ("https://agent.buildkite.com", "build_branch", "main", true),
+            ("https://agent.buildkite.com", "organization_slug", "acme", false),
+            ("https://codeberg.org/api/actions", "ref", "refs/heads/main", true),
+            ("https://codeberg.org/api/actions", "repository", "a/b", false),
+            ("https://id", "pipeline_slug", "deploy", false),
+        ] {
+            let mut rule = rule(name, value);
+            rule.settings.issuer = issuer.into();
+            assert_eq!((rule.validate(), rule.warning().is_some()), (Ok(()), is_open), "{rule:?}");
         }
     }
 

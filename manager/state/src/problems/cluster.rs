@@ -200,7 +200,7 @@ impl Collector<'_> {
 
     fn check_login_rules(&mut self) {
         for Operator { name, login, .. } in self.visible.state.operators().values() {
-            let Some(rule) = login.as_ref().filter(|rule| rule.admits_any_repository()) else {
+            let Some(rule) = login.as_ref().filter(|rule| rule.warning().is_some()) else {
                 continue;
             };
             let kind = if rule.has_public_issuer() {
@@ -210,7 +210,7 @@ impl Collector<'_> {
             };
             let text = format!(
                 "any repository at {} can log in as this operator; give 'keyhole operator update' its \
-                 claims and one for the repository's id; to see them",
+                 claims and one for the id of its repository or organisation; to see them",
                 rule.settings.issuer
             );
             let command = format!("keyhole operator inspect --pretty {name}");

@@ -1,0 +1,108 @@
+//! The issuers at which anybody can get a token, and the claims that an outsider cannot obtain there.
+//!
+//! Invariant: a claim counts only if it is listed, so a provider's new claim never turns the guard off.
+
+pub(super) struct PublicIssuer {
+    address: &'static str,
+    /// They name an account, a repository or a pipeline that only its owner can act as.
+    owner_claims: &'static [&'static str],
+    /// An organisation can leave its own name out of `sub`.
+    has_custom_subjects: bool,
+    /// Whether 0.6.0 refused a rule with only claims such as `ref`. Scripts rely on the others.
+    pub(super) refuses_choices: bool,
+}
+
+const CODEBERG_ACTIONS: PublicIssuer = PublicIssuer {
+    address: "https://codeberg.org/api/actions",
+    owner_claims: &[
+        "actor",
+        "actor_id",
+        "repository",
+        "repository_id",
+        "repository_owner",
+        "repository_owner_id",
+        "sub",
+        "workflow_ref",
+    ],
+    has_custom_subjects: false,
+    refuses_choices: false,
+};
+
+const PUBLIC_ISSUERS: [PublicIssuer; 5] = [
+    // Anybody can call a public reusable workflow (`job_workflow_ref`), and define a custom property.
+    PublicIssuer {
+        address: "https://token.actions.githubusercontent.com",
+        owner_claims: &[
+            "actor",
+            "actor_id",
+            "enterprise",
+            "enterprise_id",
+            "repository",
+            "repository_id",
+            "repository_owner",
+            "repository_owner_id",
+            "workflow_ref",
+        ],
+        has_custom_subjects: true,
+        refuses_choices: true,
+    },
+    // Everybody shares the hosted runners (`runner_id`).
+    PublicIssuer {
+        address: "https://gitlab.com",
+        owner_claims: &[
+            "email",
+            "groups",
+            "groups_direct",
+            "job_namespace_id",
+            "job_namespace_path",
+            "job_project_id",
+            "job_project_path",
+            "namespace_id",
+            "namespace_path",
+            "nickname",
+            "preferred_username",
+            "project_id",
+            "project_path",
+            "sub",
+            "user_email",
+            "user_id",
+            "user_login",
+        ],
+        has_custom_subjects: false,
+        refuses_choices: true,
+    },
+    // Each organisation chooses the slugs and keys of its own pipelines, steps and queues.
+    PublicIssuer {
+        address: "https://agent.buildkite.com",
+        owner_claims: &[
+            "cluster_id",
+            "organization_id",
+            "organization_slug",
+            "pipeline_id",
+            "queue_id",
+            "sub",
+        ],
+        has_custom_subjects: false,
+        refuses_choices: false,
+    },
+    CODEBERG_ACTIONS,
+    PublicIssuer {
+        address: "https://codeberg.org",
+        owner_claims: &["email", "groups", "preferred_username", "sub"],
+        ..CODEBERG_ACTIONS
+    },
+];
+
+impl PublicIssuer {
+    pub(super) fn find(address: &str) -> Option<&'static Self> {
+        PUBLIC_ISSUERS.iter().find(|issuer| issuer.address == address.trim_end_matches('/'))
+    }
+
+    pub(super) fn names_owner(&self, claim: &str, value: &str) -> bool {
+        if claim == "sub" && self.has_custom_subjects {
+            let mut keys = value.split(':').step_by(2);
+            return keys.any(|key| key == "repo" || self.owner_claims.contains(&key));
+        }
+        self.owner_claims.contains(&claim)
+    }
+}
