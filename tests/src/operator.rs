@@ -139,7 +139,7 @@ impl Operator {
             grants: grants.collect(),
             constraints: Vec::new(),
             pods: Vec::new(),
-            update: Default::default(),
+            ..Default::default()
         };
         self.api.clone().create_service(request).await.map(drop)
     }

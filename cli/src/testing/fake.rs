@@ -104,6 +104,7 @@ fn operator(letter: char, name: &str) -> OperatorInfo {
 fn secret(letter: char, name: &str, current: u64) -> SecretInfo {
     let versions = (1..=current).map(|version| VersionInfo {
         has_failed_rollout: false,
+        is_leaked: false,
         version,
         created_at: BASE_TIME + (version - 1) * MINUTE,
         size: 32,

@@ -25,7 +25,7 @@ fn every_list_is_a_line_of_json_for_each_row() {
     assert_eq!(
         out(&["secret", "history", "--format", "json", "-f", "current=no", "db10"]),
         "{\"ID\":\"1\",\"Version\":\"1\",\"CreatedAt\":\"2 minutes ago\",\"Size\":\"32B\",\"Current\":\"no\",\
-         \"Pinned\":\"yes\",\"Author\":\"\"}\n"
+         \"Pinned\":\"yes\",\"Author\":\"\",\"Leaked\":\"no\"}\n"
     );
     assert_eq!(
         out(&["secret", "status", "--format", "json", "-f", "state=behind", "db10"]),

@@ -128,7 +128,7 @@ impl State {
     }
 
     /// A version, and the versions from which it was rendered.
-    fn with_inputs(&self, value: ValueKey) -> impl Iterator<Item = ValueKey> {
+    pub(crate) fn with_inputs(&self, value: ValueKey) -> impl Iterator<Item = ValueKey> {
         let secret = self.secrets.get(&value.secret);
         let stored = secret.and_then(|secret| secret.versions.get(value.version));
         stored.into_iter().flat_map(|stored| &stored.inputs).copied().chain([value])
@@ -141,6 +141,12 @@ impl State {
             stored.is_some_and(|stored| !stored.is_leaked)
                 && !self.revoked_versions(id).contains(&version)
         })
+    }
+
+    /// Whether `--no-fallback` has marked a version, or one from which it was rendered.
+    pub fn contains_leak(&self, value: ValueKey) -> bool {
+        let stored = |part: ValueKey| self.secrets.get(&part.secret)?.versions.get(part.version);
+        self.with_inputs(value).filter_map(stored).any(|stored| stored.is_leaked)
     }
 
     /// When a version expires, or one from which it was rendered.

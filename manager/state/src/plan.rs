@@ -10,6 +10,7 @@ pub mod file_loss;
 pub mod grant_edits;
 pub mod key_pairs;
 pub mod labels;
+pub mod leaks;
 pub mod level;
 pub mod pinned_pairs;
 pub mod results;

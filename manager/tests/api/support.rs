@@ -317,7 +317,7 @@ pub(crate) async fn service(
         grants: secrets.iter().map(|secret| grant(secret)).collect(),
         constraints: constraints.iter().map(|text| text.to_string()).collect(),
         pods: Vec::new(),
-        update: Default::default(),
+        ..Default::default()
     };
     operator.create_service(request).await.unwrap().into_inner()
 }

@@ -5,6 +5,7 @@ mod conventions;
 mod dev;
 mod everyday_commands;
 mod invalid_input;
+mod leaked_versions;
 mod machine_errors;
 mod mistakes;
 mod run_user;

@@ -304,6 +304,9 @@ impl QueryOptions {
             }
         }
         answer.notes.iter().for_each(|note| console.note(note));
+        if kind == AuditKind::Exposed && answer.rows.iter().any(|row| row.is_in_use) {
+            console.note("Rotate each secret that is still in use, or its template's inputs, with --no-fallback.");
+        }
         require_complete(kind, &answer, now)?;
         printed
     }

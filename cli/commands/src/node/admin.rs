@@ -330,7 +330,7 @@ impl NodeRmArgs {
             let removed = send_confirmed(console, false, send).await?.into_inner();
             removed.warnings.iter().for_each(|warning| console.warn(warning));
             console.note(&format!(
-                "If the node was compromised, list the secrets to rotate: \
+                "If the node was compromised, list the secrets to rotate with --no-fallback: \
                  keyhole audit exposed --node {}",
                 removed.id
             ));

@@ -110,6 +110,7 @@ pub(super) fn datum(secret: &v1::SecretInfo) -> Datum {
             ("Size", version.size.into()),
             ("Current", version.current.into()),
             ("Pinned", version.pinned.into()),
+            ("Leaked", version.is_leaked.into()),
             (
                 "ExpiresAt",
                 match version.expires_at {
@@ -199,6 +200,7 @@ pub(super) static HISTORY: Columns = Columns {
         ("Current", "CURRENT"),
         ("Pinned", "PINNED"),
         ("Author", "BY"),
+        ("Leaked", "LEAKED"),
     ],
     table: &["Version", "CreatedAt", "Size", "Current", "Pinned", "Author"],
     filters: &["id", "current", "pinned"],
@@ -232,7 +234,14 @@ impl SecretHistoryArgs {
                 rows.push(version_row(version, now));
             }
         }
-        console.print(&listing.show(&rows)?)
+        console.print(&listing.show(&rows)?)?;
+        // A new column would break the scripts that read the table.
+        let leaked = versions.iter().rev().filter(|version| version.is_leaked);
+        let leaked = Vec::from_iter(leaked.map(|version| version.version.to_string()));
+        if !leaked.is_empty() {
+            console.note(&format!("Versions that are marked as leaked: {}", leaked.join(", ")));
+        }
+        Ok(())
     }
 }
 
@@ -258,5 +267,6 @@ fn version_row(version: &v1::VersionInfo, now: u64) -> Datum {
         ),
         ("Pinned", yes_no(version.pinned).into()),
         ("Author", cell(&version.author)),
+        ("Leaked", yes_no(version.is_leaked).into()),
     ])
 }

@@ -168,18 +168,18 @@ impl ServiceCreateArgs {
             constraints: parse_constraints(&self.constraint)?,
             pods: self.pods.iter().map(ToString::to_string).collect(),
             update: self.update.applied_to(None),
+            ask: false,
         };
         let mut manager = ManagerClient::connect(global).await?;
         require_level(&mut manager, !request.pods.is_empty(), &request.grants).await?;
         if let Some((level, options)) = request.update.map(update::required_level) {
             manager.require_level(level, options).await?;
         }
-        let created = manager
-            .api
-            .create_service(request)
-            .await
-            .map_err(failure_about(name.as_str()))?
-            .into_inner();
+        let send = async |ask| {
+            let request = v1::CreateServiceRequest { ask, ..request.clone() };
+            manager.api.create_service(request).await.map_err(failure_about(name.as_str()))
+        };
+        let created = send_confirmed(console, false, send).await?.into_inner();
         print_warnings(console, &created);
         console.line(&created.id)?;
         Ok(())

@@ -214,6 +214,7 @@ fn create(
     let mut spec = v1::SpecInfo { labels, ..v1::SpecInfo::default() };
     merge(&service, &ServiceRecord::default(), &mut spec, facts);
     steps.push(PlanStep::CreateService(v1::CreateServiceRequest {
+        ask: false,
         name: service.name,
         labels: spec.labels,
         grants: spec.grants.iter().map(to_grant_input).collect(),
@@ -484,7 +485,7 @@ pub(crate) fn with_planned_windows(
         }
     }
     let name = service.name.clone();
-    Some(v1::CreateServiceRequest { name, labels, grants, constraints, pods, update })
+    Some(v1::CreateServiceRequest { name, labels, grants, constraints, pods, update, ask: false })
 }
 
 /// Undoes a change of a service. `before` is `None` if the change created it.

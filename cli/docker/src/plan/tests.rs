@@ -80,6 +80,7 @@ impl Keyhole {
                 constraints,
                 pods,
                 update,
+                ask: _,
             }) => {
                 let spec = Some(v1::SpecInfo {
                     labels,
@@ -127,7 +128,7 @@ impl Keyhole {
             grants,
             constraints: vec![],
             pods: Vec::new(),
-            update: Default::default(),
+            ..Default::default()
         };
         self.apply(PlanStep::CreateService(request));
     }

@@ -1,8 +1,9 @@
-//! Asks or warns before a command takes files from running tasks, or splits a key pair.
+//! Asks or warns before a command takes files from running tasks, splits a key pair, or pins a leaked version.
 
 use keyhole_domain::ValueKey;
 use keyhole_state::Command;
 use keyhole_state::plan::file_loss::FileLoss;
+use keyhole_state::plan::leaks;
 use keyhole_state::plan::pinned_pairs::changed_pins;
 use keyhole_wire::status::question;
 use tonic::Status;
@@ -25,12 +26,23 @@ pub(super) fn file_loss<'a>(
     }
 }
 
-/// Like [`file_loss`].
+/// Returns the doubts as warnings. With `ask`, it fails with one question about all of them.
+pub(super) fn ask_or_warn(doubts: Vec<String>, ask: bool) -> Result<Vec<String>, Status> {
+    if ask && !doubts.is_empty() { Err(question(doubts.join("; "))) } else { Ok(doubts) }
+}
+
+pub(super) fn leaked_pins(
+    manager: &Manager,
+    by: &AuthorizedOperator,
+    command: &Command,
+) -> Vec<String> {
+    manager.read_scoped(by, |scoped| leaks::pin_warnings(scoped, command))
+}
+
 pub(super) fn split_pairs(
     manager: &Manager,
     by: &AuthorizedOperator,
     command: &Command,
-    ask: bool,
 ) -> Result<Vec<String>, Status> {
     let keys = |key: ValueKey| {
         let value = stored_value(manager, by, key.secret, key.version)?;
@@ -40,5 +52,5 @@ pub(super) fn split_pairs(
     for service in manager.read_scoped(by, |scoped| changed_pins(scoped, command)) {
         warnings.extend(run_blocking(|| service.check(keys))?);
     }
-    if ask && !warnings.is_empty() { Err(question(warnings.join("; "))) } else { Ok(warnings) }
+    Ok(warnings)
 }

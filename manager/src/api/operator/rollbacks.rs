@@ -3,13 +3,14 @@
 use keyhole_domain::{SecretId, ValueKey, Version};
 use keyhole_evidence::{RemovedParty, removed_parties_knowing};
 use keyhole_proto::v1;
+use keyhole_state::plan::leaks;
 use keyhole_state::plan::rollback::{
     RollbackPlan, decided_canary, failed_target_warning, split_item_warnings,
 };
 use keyhole_state::{Command, Outcome, Rejection, State};
-use keyhole_wire::status::question;
 use tonic::Status;
 
+use super::preview::ask_or_warn;
 use super::replies::{secret_changed, secrets_changed};
 use super::secrets::find;
 use super::write::{
@@ -76,20 +77,22 @@ async fn roll_back(
         let plan = manager
             .view(by, |state| RollbackPlan::new(state, requested))
             .map_err(|e| rejected(&e))?;
+        let mut all_doubts = Vec::new();
         for item in &plan.items {
             versions.restore(item)?;
             let warnings =
                 manager.view(by, |state| exposure_warnings(state, item.id, item.version));
             versions.warn(item.id, warnings);
-            if requested.contains(&(item.id, None))
-                && let Some(text) = manager.view(by, |state| failed_target_warning(state, item))
-            {
-                if options.writer == Writer::Person {
-                    return Err(question(text));
-                }
-                versions.warn(item.id, [text]);
-            }
+            let doubts: Vec<_> = manager.view(by, |state| {
+                let target = ValueKey { secret: item.id, version: item.version };
+                let is_implicit = requested.contains(&(item.id, None));
+                let failure = failed_target_warning(state, item).filter(|_| is_implicit);
+                leaks::rollback_warning(state, target).into_iter().chain(failure).collect()
+            });
+            all_doubts.extend(doubts.clone());
+            versions.warn(item.id, doubts);
         }
+        ask_or_warn(all_doubts, options.writer == Writer::Person)?;
         for (id, text) in manager.read_scoped(by, |scoped| split_item_warnings(scoped, &plan.items))
         {
             versions.warn(id, [text]);
@@ -127,8 +130,8 @@ fn exposure_warnings(state: &State, id: SecretId, version: Version) -> Vec<Strin
         };
         let name = &secret.name;
         let warning = format!(
-            "version {version} of {name} {who}; if it may be compromised, rotate it and see \
-             'keyhole audit exposed {option}'"
+            "version {version} of {name} {who}; if it may be compromised, rotate it with \
+             --no-fallback and see 'keyhole audit exposed {option}'"
         );
         warnings.push(warning);
     }

@@ -10,6 +10,7 @@ use keyhole_domain::{SecretId, SecretName, ValueKey, min_level};
 use keyhole_evidence::Change;
 use keyhole_proto::v1;
 use keyhole_state::plan::labels::edit_labels;
+use keyhole_state::plan::leaks;
 use keyhole_state::plan::secret_removal::{explain_rejection, next_previous_spec};
 use keyhole_state::{Command, LookupIntent, Rejection, Revocation, ScopedState, Secret, State};
 use tonic::Status;
@@ -123,7 +124,8 @@ pub(super) async fn forbid_fallback(
     let change = Change::Secrets(ids.iter().copied().collect());
     let fallbacks = || manager.read_scoped(by, |scoped| change.describe_fallbacks(scoped));
     let before = fallbacks();
-    let applied = manager.propose(by, Command::ForbidFallback { ids, includes_current }).await;
+    let command = Command::ForbidFallback { ids: ids.clone(), includes_current };
+    let applied = manager.propose(by, command).await;
     let applied = applied.map_err(|refusal| {
         Status::aborted(format!(
             "the change was saved, but a service may still fall back: {}; run 'keyhole secret \
@@ -132,6 +134,9 @@ pub(super) async fn forbid_fallback(
         ))
     })?;
     if let Some(first) = secrets.first_mut() {
+        first
+            .warnings
+            .extend(manager.read_scoped(by, |scoped| leaks::remaining_pins(scoped, &ids)));
         // A template's result only follows its inputs.
         let remaining = fallbacks();
         for text in before {
@@ -352,6 +357,7 @@ pub(super) fn info(scoped: ScopedState<'_>, secret: &Secret) -> v1::SecretInfo {
         size: stored.value.size(),
         current: version == secret.current,
         pinned: pinned.contains(&version),
+        is_leaked: scoped.state.contains_leak(ValueKey { secret: secret.id, version }),
         has_failed_rollout: stored.has_failed_rollout && version != secret.current,
         expires_at: expiries.get(&version).map_or(0, |at| at.0),
     });

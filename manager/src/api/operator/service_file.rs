@@ -51,10 +51,12 @@ pub(super) async fn apply(
         service.is_some_and(|service| grant_edits::is_forced_by(&service.grants, edit))
     };
     let mut warnings = grant_edits::check(manager, by, &command, is_forced).await?;
-    let losses = preview::file_loss(manager, by, [&command], request.ask && !is_done)?;
-    warnings.extend(preview::split_pairs(manager, by, &command, request.ask && !is_done)?);
+    let mut doubts = preview::leaked_pins(manager, by, &command);
+    doubts.extend(preview::split_pairs(manager, by, &command)?);
+    let losses = preview::file_loss(manager, by, [&command], false)?;
     let condition = if request.dry_run { "without --dry-run, " } else { "" };
-    warnings.extend(losses.iter().map(|loss| format!("{condition}{loss}")));
+    doubts.extend(losses.iter().map(|loss| format!("{condition}{loss}")));
+    warnings.extend(preview::ask_or_warn(doubts, request.ask && !is_done)?);
     if is_done {
         return Ok(reply(diffs, field_warnings, warnings));
     }

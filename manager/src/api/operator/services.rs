@@ -45,7 +45,9 @@ pub(super) async fn create(
         });
         let spec = ServiceRequest { grants: grants.map_err(to_status)?, ..spec };
         let command = Command::CreateService { id, name, spec };
-        let warnings = preview::split_pairs(manager, by, &command, false)?;
+        let leaks = preview::leaked_pins(manager, by, &command);
+        let mut warnings = preview::ask_or_warn(leaks, request.ask)?;
+        warnings.extend(preview::split_pairs(manager, by, &command)?);
         let applied = manager.propose(by, command).await?;
         Ok(add_warnings((service_changed(manager, by, &applied, id)?, warnings)))
     };
@@ -67,12 +69,14 @@ pub(super) async fn update(
                 Ok((service.id, args.command(scoped, service)?, warnings))
             });
             let (id, command, mut warnings) = planned.map_err(to_status)?;
+            let mut doubts = preview::leaked_pins(manager, by, &command);
             if !request.is_loss_expected {
-                warnings.extend(preview::file_loss(manager, by, [&command], request.ask)?);
+                doubts.extend(preview::file_loss(manager, by, [&command], false)?);
             }
             if !secret_add.is_empty() {
-                warnings.extend(preview::split_pairs(manager, by, &command, request.ask)?);
+                doubts.extend(preview::split_pairs(manager, by, &command)?);
             }
+            warnings.extend(preview::ask_or_warn(doubts, request.ask)?);
             Reply::Ok(((id, warnings), command))
         };
         let mut warnings = Vec::new();
@@ -104,7 +108,9 @@ pub(super) async fn rollback(
     let (id, _) = find(manager, by, &request.object)?;
     let command = Command::RollbackService { id };
     let mut warnings = grant_edits::check(manager, by, &command, |_| request.force_window).await?;
-    warnings.extend(preview::file_loss(manager, by, [&command], request.ask)?);
+    let mut doubts = preview::leaked_pins(manager, by, &command);
+    doubts.extend(preview::file_loss(manager, by, [&command], false)?);
+    warnings.extend(preview::ask_or_warn(doubts, request.ask)?);
     let applied = manager.propose(by, command).await?;
     Ok(add_warnings((service_changed(manager, by, &applied, id)?, warnings)))
 }

@@ -49,7 +49,7 @@ pub fn changed_pins(scoped: ScopedState<'_>, command: &Command) -> Vec<PinnedSer
     vec![PinnedService { name: name.clone(), files: files.collect() }]
 }
 
-fn pins(grants: &[GrantRequest]) -> BTreeSet<(SecretId, Version)> {
+pub(super) fn pins(grants: &[GrantRequest]) -> BTreeSet<(SecretId, Version)> {
     grants.iter().filter_map(|grant| Some((grant.secret, grant.pinned?))).collect()
 }
 

@@ -103,9 +103,10 @@ fn first_versions_of_values(
 
 fn note(name: &str, is_result: bool, reason: StillInUse) -> String {
     let advice = if is_result {
-        "rotate the template's input, unless that input is not sensitive, such as a user name"
+        "rotate the template's input with --no-fallback, unless that input is not sensitive, such as \
+         a user name"
     } else {
-        "rotate it to a new value"
+        "rotate it to a new value with --no-fallback"
     };
     match reason {
         StillInUse::SameValue { version, exposed } => {
