@@ -4,11 +4,12 @@
 //! a part of a request, which may be a token.
 
 mod pool;
+mod proxy;
 mod roots;
 
 use std::error::Error;
 use std::net::IpAddr;
-use std::sync::Arc;
+use std::sync::{Arc, Once};
 use std::{io, iter};
 
 use hyper::body::Bytes;
@@ -18,6 +19,7 @@ use parking_lot::Mutex;
 use rustls::{CertificateError, ClientConfig};
 
 use self::pool::{Pool, SendError};
+pub use self::proxy::ProxySettings;
 pub use self::roots::Roots;
 
 pub type BoxError = Box<dyn Error + Send + Sync>;
@@ -48,31 +50,42 @@ pub struct HttpClient {
     direct: Pool,
     proxied: Pool,
     proxies: Arc<Matcher>,
+    proxy_warning: Option<String>,
     direct_route: Mutex<DirectRoute>,
 }
 
 impl HttpClient {
     /// Honours `HTTPS_PROXY` and `NO_PROXY`.
     pub fn new(roots: Roots, max_response_bytes: usize) -> Result<Self, BoxError> {
-        Self::with_proxies(roots, max_response_bytes, Matcher::from_env())
+        static WARNING: Once = Once::new();
+        let proxies = ProxySettings::from_env();
+        if let Some(warning) = &proxies.warning {
+            WARNING.call_once(|| tracing::warn!("{warning}"));
+        }
+        Self::with_proxies(roots, max_response_bytes, proxies)
     }
 
     pub fn without_proxy(roots: Roots, max_response_bytes: usize) -> Result<Self, BoxError> {
-        Self::with_proxies(roots, max_response_bytes, Matcher::builder().build_lossy())
+        Self::with_proxies(roots, max_response_bytes, ProxySettings::none())
     }
 
-    fn with_proxies(roots: Roots, max_bytes: usize, proxies: Matcher) -> Result<Self, BoxError> {
+    fn with_proxies(
+        roots: Roots,
+        max_bytes: usize,
+        settings: ProxySettings,
+    ) -> Result<Self, BoxError> {
         // Other systems may lack the version and the key exchange that Keyhole's own connections require.
         let provider = Arc::new(rustls::crypto::aws_lc_rs::default_provider());
         let tls = ClientConfig::builder_with_provider(provider)
             .with_safe_default_protocol_versions()?
             .with_root_certificates(roots.0)
             .with_no_client_auth();
-        let (tls, proxies) = (Arc::new(tls), Arc::new(proxies));
+        let (tls, proxies) = (Arc::new(tls), Arc::new(settings.matcher));
         Ok(Self {
             direct: Pool::new(tls.clone(), None, max_bytes),
             proxied: Pool::new(tls, Some(proxies.clone()), max_bytes),
             proxies,
+            proxy_warning: settings.warning,
             direct_route: Mutex::new(DirectRoute::Untried),
         })
     }
@@ -80,7 +93,11 @@ impl HttpClient {
     /// Reads the whole response. If the proxy does not lead to the server, it connects directly.
     pub async fn send(&self, request: &Request<Bytes>) -> Result<Response<Bytes>, HttpError> {
         if !self.has_proxy(request.uri()) {
-            return Ok(self.direct.send(request).await?);
+            let outcome = self.direct.send(request).await.map_err(HttpError::from);
+            return outcome.map_err(|error| match &self.proxy_warning {
+                Some(warning) => HttpError { text: format!("{error}; {warning}"), ..error },
+                None => error,
+            });
         }
         let route = *self.direct_route.lock();
         if route == DirectRoute::Works {

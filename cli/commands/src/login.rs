@@ -19,6 +19,7 @@ use keyhole_terminal::console::Console;
 use keyhole_terminal::failure::Failure;
 use keyhole_terminal::text::{printable, time};
 use keyhole_terminal::value::protect_process;
+use keyhole_wire::http::ProxySettings;
 use keyhole_wire::oidc::nonce_for;
 use keyhole_wire::tls::certificate::key_and_csr;
 
@@ -83,6 +84,9 @@ impl LoginArgs {
         }
 
         let (key, csr) = key_and_csr().map_err(Failure::new)?;
+        if let Some(warning) = ProxySettings::from_env().warning {
+            console.warn(&warning);
+        }
         let given = token::find(self.token_file.as_deref(), &settings).await?;
         let is_interactive = given.is_none();
         let token = match given {

@@ -88,9 +88,6 @@ async fn connect(
     tcp.set_nodelay(true);
     tcp.enforce_http(false);
     let Some(proxy) = proxy else { return HttpsConnector::from((tcp, tls)).oneshot(uri).await };
-    if proxy.uri().scheme_str() != Some("http") {
-        return Err("its address must begin with http://".into());
-    }
     let mut tunnel = Tunnel::new(proxy.uri().clone(), tcp);
     if let Some(credentials) = proxy.basic_auth() {
         tunnel = tunnel.with_auth(credentials.clone());
