@@ -41,6 +41,51 @@ pub(super) fn refuse(model: &mut ProjectModel, resolver: &ComposeResolver, confi
     }
 }
 
+/// Warns of each limit on a file that a later entry for the same file has dropped. Every version of
+/// Compose replaces such an entry as a whole, so a refusal would stop projects that run today.
+pub(super) fn lost_limits(
+    resolver: &ComposeResolver,
+    config: &Value,
+    services: &[&String],
+) -> Vec<String> {
+    let declared = load_all(resolver.files(), &resolver.project_dir(), 0);
+    let mut warnings = Vec::new();
+    for &name in services {
+        let [earlier, resolved] =
+            [&declared, config].map(|file| &file["services"][name]["secrets"]);
+        warnings.extend(lost_keys(items(earlier), items(resolved)).map(|(secret, key)| {
+            format!(
+                "service {name} gets secret {secret} without its '{key}', because a later entry in \
+                 'secrets:' replaces the earlier one; repeat the setting there, or write \
+                 '{KEY}: !override {{}}' to drop it"
+            )
+        }));
+    }
+    warnings
+}
+
+/// The name of the secret, and the key.
+fn lost_keys<'a>(
+    declared: &'a [Value],
+    resolved: &'a [Value],
+) -> impl Iterator<Item = (&'a str, &'static str)> {
+    let candidates = resolved.iter().flat_map(|entry| ["field", "window"].map(|key| (entry, key)));
+    let lost = candidates.filter(|(entry, key)| {
+        let same = || declared.iter().filter(|other| file_of(other) == file_of(entry));
+        entry[KEY][key].is_null()
+            && same().any(|other| !other[KEY][key].is_null())
+            && !same().any(|other| replaces(other) || replaces(&other[KEY]))
+    });
+    lost.map(|(entry, key)| (file_of(entry).0, key))
+}
+
+/// The source and the target of an entry in a service's `secrets:`.
+fn file_of(entry: &Value) -> (&str, &str) {
+    let source = text(entry.get("source").unwrap_or(entry));
+    let target = entry["target"].as_str().unwrap_or(source);
+    (source, target.strip_prefix("/run/secrets/").unwrap_or(target))
+}
+
 /// The path of the first declared key that the resolved project lacks.
 fn missing(declared: &Value, resolved: &Value) -> Option<String> {
     match declared {
@@ -179,6 +224,23 @@ mod tests {
     use serde_json::json;
 
     use super::*;
+
+    #[test]
+    fn a_limit_is_lost_only_to_a_later_entry_for_the_same_file() {
+        let limited = json!({"source": "j", KEY: {"field": "user"}});
+        let plain = json!({"source": "j", "target": "/run/secrets/j"});
+        let beside = json!({"source": "j", "target": "all"});
+        let on_purpose = json!({"source": "j", KEY: {REPLACES: REPLACES}});
+        for (later, resolved, is_lost) in [
+            (json!("j"), vec![plain.clone()], true),
+            (on_purpose, vec![plain], false),
+            (beside.clone(), vec![limited.clone(), beside], false),
+        ] {
+            let declared = [limited.clone(), later];
+            let lost = Vec::from_iter(lost_keys(&declared, &resolved));
+            assert_eq!(lost, Vec::from_iter(is_lost.then_some(("j", "field"))), "{declared:?}");
+        }
+    }
 
     #[test]
     fn only_a_key_that_is_dropped_by_accident_is_found() {

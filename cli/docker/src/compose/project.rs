@@ -108,6 +108,9 @@ impl ComposeProject {
             names.retain(|name| command_line.services.contains(name));
         }
         if names.iter().any(|name| self.model.services.contains_key(*name)) {
+            for warning in dropped_keys::lost_limits(&self.resolver, &self.config, &names) {
+                session.warn(&warning);
+            }
             new_keys::confirm(session, &self.resolver, &self.config, &self.model).await?;
         }
         self.model.prepare_databases(session, command_line, &names).await?;
