@@ -86,6 +86,12 @@ pub(super) async fn find(
             Failure::new(format!("cannot get a token from GitHub Actions: {error}"))
         });
     }
+    // Forgejo sets GitHub's variables too.
+    if env::var_os("FORGEJO_ACTIONS").is_some_and(|value| value == "true") {
+        return Err(Failure::new(
+            "this job has no ID token; give its workflow 'enable-openid-connect: true'",
+        ));
+    }
     if env::var_os("GITHUB_ACTIONS").is_some() {
         return Err(Failure::new(
             "this job has no ID token; give it 'permissions: {id-token: write}'",

@@ -79,6 +79,18 @@ fn eight_overlapping_jobs_each_change_only_their_own_cluster() {
 
 #[test]
 #[ignore = "needs root"]
+fn a_job_without_a_token_gets_its_own_platforms_advice() {
+    let team = Team::start(1);
+    team.bind(DEPLOY);
+    for (forgejo, advice) in [("false", "id-token: write"), ("true", "enable-openid-connect")] {
+        let mut login = team.login("job", "deploy");
+        login.env("GITHUB_ACTIONS", "true").env("FORGEJO_ACTIONS", forgejo);
+        assert_says(&run(login, b""), 1, advice);
+    }
+}
+
+#[test]
+#[ignore = "needs root"]
 fn a_refused_job_gets_no_other_credentials() {
     let team = Team::start(1);
     team.bind(DEPLOY);
