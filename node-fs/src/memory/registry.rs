@@ -506,7 +506,7 @@ fn load(path: &Path) -> Result<Option<TaskFile>, RegistryError> {
     Ok(None)
 }
 
-/// Gives the stored tasks new ids. A node that joins again needs this, because the old ids belong
+/// Gives the stored tasks with a cgroup new ids. A node that joins again needs this, because the old ids belong
 /// to its previous identity.
 pub fn regenerate_task_ids(dir: &Path) -> Result<(), RegistryError> {
     // A task that is also in the legacy file has to stay one task.
@@ -519,9 +519,9 @@ pub fn regenerate_task_ids(dir: &Path) -> Result<(), RegistryError> {
         };
         for mut task in tasks {
             let boot = boot.clone();
-            // The mounts of a pod have its id, and the managers remove the previous node of its
-            // machine.
-            if task.pod.is_some() {
+            // The mounts of a container or a pod have its id. That id is free again once the
+            // previous node has been removed.
+            if task.cgroup == NO_CGROUP {
                 let tasks = vec![task];
                 write(
                     &path,

@@ -141,6 +141,10 @@ impl Volumes {
         let Ok(used) = tokio::task::spawn_blocking(mounted_in_containers).await else { return };
         let tasks = self.tasks.updater().tasks();
         for task in tasks.values().filter(|task| is_engine_volume(task)) {
+            // After a rejoin, the task's id belongs to the previous node until that is removed.
+            if task.service_id.is_none() && used.contains(&task.id) {
+                self.tasks.reclaim_if_refused(task);
+            }
             let is_new = age(task) < START_TIMEOUT;
             let task = task.id;
             let mut times = self.times.lock().await;

@@ -135,6 +135,30 @@ fn node_restarts_leave_no_dead_mount() {
     });
 }
 
+#[test]
+#[ignore = "needs root"]
+fn a_container_gets_its_files_back_after_its_node_has_joined_again() {
+    in_task_directories(|| {
+        let mut volumes = Volumes::start();
+        let (probe, at) = volumes.container("one");
+        let Machine { node, cluster } = &mut volumes.machine;
+        let old = cluster.ok(["node", "ls", "-q"]);
+        node.stop(Signal::TERM);
+        node.rejoin(cluster);
+        wait::until("the refusal", || match node.supervisor().log() {
+            log if log.contains("no longer belongs to the cluster") => Ok(()),
+            log => Err(log),
+        });
+        cluster.ok(["node", "rm", "--force", old.trim()]);
+        // A release brings the next scan forward.
+        volumes.mount("two");
+        volumes.request("Unmount", "two");
+        volumes.machine.wait_until("the files to be back", || {
+            probe.text(at.join("pw")).is_ok_and(|text| text == "hunter2") && volumes.tasks() == 1
+        });
+    });
+}
+
 /// Clause S71.
 #[test]
 #[ignore = "needs root"]

@@ -370,13 +370,18 @@ impl TaskControl {
     pub fn renew_pod(&self, task: &Task, token: PodToken) -> bool {
         self.agent.set_token(task.id, token);
         // The managers may have lost the task, and refused its previous token.
+        self.reclaim_if_refused(task);
+        // When in doubt, a running pod must keep its task.
+        mountinfo::read()
+            .map_or(true, |all| mountinfo::top_mount_at(&all, task.location()).is_some())
+    }
+
+    /// Claims a task again if the managers have not even recorded it.
+    pub fn reclaim_if_refused(&self, task: &Task) {
         let is_refused = self.updater.published_view().view().refusals().contains_key(&task.id);
         if is_refused && self.updater.assignment().find(task.id).is_none() {
             self.agent.claim_later(task.clone());
         }
-        // When in doubt, a running pod must keep its task.
-        mountinfo::read()
-            .map_or(true, |all| mountinfo::top_mount_at(&all, task.location()).is_some())
     }
 
     /// Removes the mounts of nodes from a path, and then the empty directory.
