@@ -157,6 +157,7 @@ fn a_name_means_the_member_and_its_expired_namesakes_are_named() {
     let old = wait::until("the expiry", || {
         Some(expired()).filter(|id| !id.is_empty()).ok_or_else(String::new)
     });
+    assert_eq!(cluster.ok(["node", "ps", "-q", old.trim()]), "");
     let _member = cluster.node_with(named("web"));
     assert_ne!(cluster.ok("node inspect -f {{.ID}} web".split(' ')), old);
 

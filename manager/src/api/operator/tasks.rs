@@ -41,7 +41,7 @@ pub(super) async fn list_for_node(
     request: v1::ObjectRequest,
 ) -> Reply<v1::TaskList> {
     let node = manager.view(by, |state| {
-        let node = state.find_node(&request.object, LookupIntent::Show);
+        let node = state.find_member_or_expired_node(&request.object, LookupIntent::Show);
         node.map(|node| node.id).map_err(|e| rejected(&e))
     })?;
     let sessions = ClusterSessions::gather(manager, [node].into()).await;
