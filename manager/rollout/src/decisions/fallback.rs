@@ -45,8 +45,15 @@ pub(super) fn decide(
             Some((FallbackDecision::Begin, cause.clone()))
         }
         _ => {
-            let trigger = attempt::trigger(facts, phase, progress.pause.as_ref());
-            trigger.map(|trigger| (FallbackDecision::Attempt, trigger))
+            let trigger = attempt::trigger(facts, phase, progress.pause.as_ref())?;
+            // An attempt would forget the working versions of a later change that is late.
+            let blames_later_change = is_wanted && can_fall_back(facts, &trigger, progress);
+            let decision = if blames_later_change {
+                FallbackDecision::Begin
+            } else {
+                FallbackDecision::Attempt
+            };
+            Some((decision, trigger))
         }
     }
 }

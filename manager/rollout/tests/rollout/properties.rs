@@ -310,6 +310,26 @@ fn check_phase(world: &World) {
     }
 }
 
+#[test]
+fn an_attempt_does_not_make_a_late_change_count_as_working() {
+    let scenario = Scenario {
+        level: 5,
+        platform: Platform::Container,
+        on_rotate: "reload",
+        has_restart_policy: false,
+        has_checks: false,
+        falls_back: true,
+        events: vec![
+            (Event::RotateNow(0, Value::ExitsAfter(3)), 7),
+            (Event::Disconnect(1), 0),
+            (Event::Rotate(1, Value::NeverHealthy), 0),
+            (Event::Canary(Value::ExitsAfter(0)), 312),
+            (Event::Rotate(1, Value::NeverHealthy), 290),
+        ],
+    };
+    scenario.play(check_fallback);
+}
+
 proptest! {
     #![proptest_config(ProptestConfig { failure_persistence: None, rng_seed: RngSeed::Fixed(0), ..ProptestConfig::default() })]
 
