@@ -79,16 +79,15 @@ pub(crate) async fn list(
         });
         facts.kubernetes = Some(found.collect());
     }
+    // A rotation during this request must not show its old versions without the rollout that explains them.
+    manager.view(by, |state| add_answers(state, &answers, &mut facts));
     if is_current {
         rollouts::add_problems(manager, by, viewer.scope, &mut facts).await;
     }
     add_secrets(manager, by, viewer, &mut facts).await;
     let sections = add_sections(&sessions, viewer.scope, &mut facts);
 
-    let problems = manager.view(by, |state| {
-        add_answers(state, &answers, &mut facts);
-        problems(state.scoped_to(viewer.scope), &facts)
-    });
+    let problems = manager.view(by, |state| problems(state.scoped_to(viewer.scope), &facts));
     let nodes = u32::try_from(nodes.len()).unwrap_or(u32::MAX);
     Ok(v1::ProblemList {
         problems: problems.into_iter().map(problem_out).collect(),
