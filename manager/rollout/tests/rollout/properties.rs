@@ -209,7 +209,8 @@ struct Pacing {
 impl Pacing {
     fn check(&mut self, world: &World) {
         let Some(rollout) = world.rollout() else { return };
-        let is_ordered = |app: &App| rollout.ordered_runs().any(|target| *target == app.id);
+        // A canary pod restarts in place, so its order names another platform.
+        let is_ordered = |app: &App| rollout.ordered_runs().any(|run| run.is_same_run(&app.id));
         // The poll that orders urgent restarts may also begin a fallback, which cannot withdraw them.
         for step in rollout.progress.steps.iter().filter(|step| step.is_for_earlier_change(rollout))
         {
