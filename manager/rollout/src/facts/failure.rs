@@ -87,11 +87,12 @@ fn is_cured(
         && failure.finding.replica.platform != Platform::Job
 }
 
-/// A change has not caused a crash loop that was under way just before it.
+/// A change has not caused a crash loop that was under way just before it, and had not been cured.
 pub(super) fn was_crashing_before(poll: Poll<'_>, fault: &Fault) -> bool {
     let earlier_crashes = poll.observed.exits.iter().filter(|exit| {
         is_crash(poll, exit)
             && !exit.receipt.includes(&fault.change)
+            && exit.at > poll.rollout.progress.judged_until
             && exit.at <= fault.started_at
             && fault.change.at.since(exit.at) < CRASH_LOOP_PERIOD
     });
@@ -105,6 +106,8 @@ fn record(poll: Poll<'_>, fault: &Fault, failure: &mut Option<ServiceFailure>) {
         lost: Vec::new(),
         since: fault.change.revision.index,
     });
+    // A fault that an older crash loop has excused is recorded late, when its successor may run already.
+    failure.since = failure.since.min(fault.change.revision.index);
     // Any other fault outranks a job's first run. Otherwise, the newest change counts.
     let recorded_rank =
         (failure.finding.kind != FindingKind::FirstRunFailed, failure.change.revision);

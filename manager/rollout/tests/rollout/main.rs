@@ -240,6 +240,38 @@ fn a_failure_outlasts_the_rollback_until_the_replica_is_healthy_again() {
 }
 
 #[test]
+fn a_crash_loop_that_was_cured_does_not_excuse_the_next_bad_value() {
+    let mut world = World::at_level(4, Platform::Supervised, "reload");
+    world.has_restart_policy = true;
+    world.rotate(Value::ExitsAfter(0));
+    world.wait(6);
+    world.roll_back(Version::FIRST);
+    world.wait(15);
+    assert_eq!(world.problems(), []);
+
+    world.rotate(Value::ExitsAfter(3));
+    world.wait(10);
+    let failure = world.problem(ProblemKind::TasksFailing).unwrap();
+    assert_eq!(failure.command, "keyhole secret rollback --to 1 pw");
+}
+
+#[test]
+fn a_crash_that_is_recorded_late_still_finds_its_successor() {
+    let mut world = World::at_level(4, Platform::Supervised, "reload");
+    world.has_restart_policy = true;
+    for _ in 0..3 {
+        world.stop(2, ExitStatus::Code(1));
+        world.wait(3);
+    }
+    for value in [Value::ExitsAfter(3), Value::Good, Value::ExitsAfter(2), Value::Good] {
+        world.rotate(value);
+        world.wait(15);
+    }
+    world.wait(110);
+    assert_eq!(world.problems(), []);
+}
+
+#[test]
 fn a_unit_that_has_failed_and_then_completed_is_not_missing() {
     for (status, is_reported) in [(ExitStatus::Code(0), false), (ExitStatus::Stopped, true)] {
         let mut world = World::new(Platform::Unit, "signal:HUP");
