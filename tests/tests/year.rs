@@ -80,6 +80,7 @@ fn live(site: &Site, plan: &Plan) {
                 judge::settle(site);
             }
         }
+        judge::wait_for_free_role(site);
         judge::settle(site);
         judge::wait_for_quiet_rotation(site);
     });

@@ -90,6 +90,14 @@ pub(super) fn settle(site: &Site) {
     site.log("settled");
 }
 
+/// A machine that has died with an old password delays its revocation, and so the next rotation. That
+/// warning is true, and must be over before a rotation counts as quiet.
+pub(super) fn wait_for_free_role(site: &Site) {
+    let query = "SELECT FROM pg_roles WHERE rolname IN ('shop_a', 'shop_b') AND NOT rolcanlogin";
+    let psql = "setpriv --reuid postgres env -C / psql";
+    site.host("database").until(&format!(r#"{psql} -c "{query}" | grep '1 row'"#));
+}
+
 /// Waits until the next scheduled rotation has revoked the password of `web`. Nothing else happens
 /// meanwhile, so any warning is a false alarm.
 pub(super) fn wait_for_quiet_rotation(site: &Site) {
