@@ -411,7 +411,7 @@ impl Context {
     /// Connects to the context's managers, and uses the first one that accepts requests.
     pub(crate) async fn connect(&self) -> Result<(Channel, Exporter), Failure> {
         let tls = self.unexpired_tls()?;
-        let connection = match self.followed_node() {
+        let connection = match self.followed_node()? {
             Some(node) => self.connect_through_node(&node, &tls).await?,
             None => connection::manager_over_tls(&self.addresses(), &tls)
                 .await

@@ -19,30 +19,40 @@ use crate::connection::{self, ManagerConnection};
 use crate::options::host::NODE_SOCKET;
 
 impl Context {
-    /// Whether this rotator's machine has a node that no manager has accepted yet.
+    /// Whether this rotator's machine may have a node that no manager has accepted yet.
     pub fn awaits_node(&self) -> bool {
-        self.followed_node().is_some() && self.manager_of_node().is_none()
+        match self.followed_node() {
+            Ok(node) => node.is_some() && self.manager_of_node().is_none(),
+            Err(_) => true,
+        }
     }
 
     /// The id of the node whose manager a rotator has to use.
-    pub(super) fn followed_node(&self) -> Option<String> {
+    pub(super) fn followed_node(&self) -> Result<Option<String>, Failure> {
         if !self.is_rotator || self.bundle.managers_given {
-            return None;
+            return Ok(None);
         }
-        let path = manager_file::member_path(&self.node_socket);
+        let mut path = manager_file::member_path(&self.node_socket);
         if !path.exists() && self.node_socket == Path::new(NODE_SOCKET) {
-            return self.read_entry(Path::new(manager_file::LASTING_MEMBER_FILE));
+            path = manager_file::LASTING_MEMBER_FILE.into();
         }
-        self.read_entry(&path)
+        match fs::read_to_string(&path) {
+            Ok(text) => Ok(self.entry(&text)),
+            Err(error) if path.exists() => Err(Failure::new(format!(
+                "cannot read {}: {error}; the rotator waits, because the machine may be a copy; \
+                 make the file readable, or restart the node",
+                path.display()
+            ))),
+            Err(_) => Ok(None),
+        }
     }
 
     pub(super) fn manager_of_node(&self) -> Option<String> {
-        self.read_entry(&manager_file::path(&self.node_socket))
+        self.entry(&fs::read_to_string(manager_file::path(&self.node_socket)).ok()?)
     }
 
-    fn read_entry(&self, path: &Path) -> Option<String> {
-        let text = fs::read_to_string(path).ok()?;
-        manager_file::entry(&text, &self.bundle.cluster).map(str::to_owned)
+    fn entry(&self, text: &str) -> Option<String> {
+        manager_file::entry(text, &self.bundle.cluster).map(str::to_owned)
     }
 
     pub(super) async fn connect_through_node(
