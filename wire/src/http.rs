@@ -80,7 +80,8 @@ impl HttpClient {
             .with_safe_default_protocol_versions()?
             .with_root_certificates(roots.0)
             .with_no_client_auth();
-        let (tls, proxies) = (Arc::new(tls), Arc::new(settings.matcher));
+        let tls = Arc::new(tls);
+        let proxies = Arc::new(settings.matcher);
         Ok(Self {
             direct: Pool::new(tls.clone(), None, max_bytes),
             proxied: Pool::new(tls, Some(proxies.clone()), max_bytes),

@@ -21,7 +21,7 @@ fn a_node_serves_although_a_policy_denies_any_use_of_memfd_secret() {
     }
 }
 
-/// So it is in a container of a machine with SELinux, or with a policy that lacks the label.
+/// SELinux refuses the label inside a container, and under a policy that does not know it.
 #[test]
 #[ignore = "needs root"]
 fn only_a_chosen_label_stops_a_node_where_selinux_refuses_it() {

@@ -59,7 +59,8 @@ fn normalised(url: &[u8]) -> Option<String> {
     let mut parts = rest.rsplitn(2, |byte| *byte == b'@');
     let address = str::from_utf8(parts.next()?).ok()?;
     let uri: Uri = format!("http://{address}").parse().ok()?;
-    let (authority, host) = (uri.authority()?, uri.host()?);
+    let authority = uri.authority()?;
+    let host = uri.host()?;
     let has_bad_port = authority.port().is_none() && authority.as_str() != host;
     if host.is_empty() || has_bad_port {
         return None;

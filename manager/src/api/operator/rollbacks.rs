@@ -86,7 +86,7 @@ async fn roll_back(
             let doubts: Vec<_> = manager.view(by, |state| {
                 let target = ValueKey { secret: item.id, version: item.version };
                 let is_implicit = requested.contains(&(item.id, None));
-                let failure = failed_target_warning(state, item).filter(|_| is_implicit);
+                let failure = if is_implicit { failed_target_warning(state, item) } else { None };
                 leaks::rollback_warning(state, target).into_iter().chain(failure).collect()
             });
             all_doubts.extend(doubts.clone());

@@ -56,7 +56,10 @@ pub fn remaining_pins(scoped: ScopedState<'_>, secrets: &[SecretId]) -> Vec<Stri
 }
 
 fn pin_warning(scoped: ScopedState<'_>, service: &ServiceName, pin: ValueKey) -> Option<String> {
-    let secret = scoped.secret(pin.secret).filter(|_| scoped.state.contains_leak(pin))?;
+    if !scoped.state.contains_leak(pin) {
+        return None;
+    }
+    let secret = scoped.secret(pin.secret)?;
     Some(format!(
         "service {service} is pinned to version {} of {}, whose value is marked as leaked; to \
          follow the current version, write version=current",
