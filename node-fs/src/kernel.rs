@@ -4,6 +4,7 @@
 pub mod cgroups;
 pub mod clock;
 pub mod cpu_weight;
+pub mod decoders;
 pub mod docker_engines;
 pub mod engine;
 pub mod exhaustion;

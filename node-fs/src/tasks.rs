@@ -4,5 +4,6 @@
 pub mod control;
 pub mod credentials;
 pub mod csi;
+pub mod decoders;
 pub mod servers;
 pub mod volumes;

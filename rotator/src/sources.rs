@@ -11,6 +11,7 @@
 
 mod admin;
 mod client;
+pub mod decoders;
 mod failure;
 mod login;
 mod mysql;

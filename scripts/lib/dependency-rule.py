@@ -37,7 +37,7 @@ ALLOWED = {
     "cli": {"domain", "proto", "secmem", "wire", "manager", "node-fs", "rotator", "launcher", "terminal", "client",
             "commands", "docker"},
     "decoders": {"domain", "proto", "secmem", "wire", "state", "audit", "view", "manager", "node-fs", "rotator",
-                 "launcher", "memdisk", "render"},
+                 "launcher", "memdisk", "render", "terminal", "client", "commands", "docker"},
     "sim": {"domain", "proto", "secmem", "wire", "state", "manager", "rotator", "memdisk"},
     "memdisk": {"store"},
     "tests": {"domain", "proto", "secmem", "wire", "state", "audit", "view", "manager", "node-fs", "rotator",

@@ -1,5 +1,6 @@
 //! Command-line options that select a manager or become part of a request.
 
+pub mod environment_file;
 pub mod global;
 pub mod host;
 pub mod labels;

@@ -6,6 +6,7 @@
 mod audit;
 pub mod cluster;
 mod context;
+pub mod decoders;
 mod login;
 mod manager;
 mod node;

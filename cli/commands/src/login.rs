@@ -2,7 +2,7 @@
 //!
 //! Invariant: the token is never printed or saved, and a login never replaces a key file.
 
-mod callback;
+pub(crate) mod callback;
 mod interactive;
 mod target;
 mod token;

@@ -3,7 +3,7 @@
 
 mod apply;
 mod change;
-mod file;
+pub(crate) mod file;
 mod grant_edits;
 mod show;
 mod window;

@@ -10,7 +10,7 @@ mod objects;
 mod overview;
 mod problems;
 mod rollouts;
-mod route;
+pub(crate) mod route;
 mod secret;
 mod server;
 mod tasks;

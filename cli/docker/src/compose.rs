@@ -10,6 +10,7 @@ mod attached;
 pub(crate) mod containers;
 mod database_settings;
 mod databases;
+pub mod decoders;
 mod dropped_keys;
 pub(crate) mod extension;
 mod hooks;

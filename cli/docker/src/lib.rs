@@ -47,6 +47,7 @@ mod stack_templates;
 mod templates;
 
 pub use client::{release_secret, run, serve};
+pub use compose::decoders;
 
 /// The launcher, as `build.rs` has linked it.
 pub static LAUNCHER_EXECUTABLE: &[u8] = include_bytes!(concat!(env!("OUT_DIR"), "/keyhole-launch"));

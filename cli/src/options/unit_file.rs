@@ -3,10 +3,9 @@
 //! Invariant: a message names a line by its number, never by its value, which may be a PIN or a token.
 
 use std::io::{self, ErrorKind};
-use std::iter::Peekable;
-use std::str::Chars;
 
 use clap::Command;
+use keyhole_client::options::environment_file::{self, Line};
 
 use super::config::{UnitEnvironment, intended_variable, known_variables};
 
@@ -21,14 +20,6 @@ pub(crate) type CommandLine = fn() -> Command;
 #[derive(Default)]
 pub(crate) struct UnitFile(Vec<Line>);
 
-struct Line {
-    number: usize,
-    name: String,
-    /// `None` if the line has no `=`.
-    value: Option<String>,
-    has_comment: bool,
-}
-
 impl UnitFile {
     /// Reads [`UNIT_FILE`]. A missing file is empty.
     pub(crate) fn read() -> io::Result<Self> {
@@ -40,16 +31,7 @@ impl UnitFile {
     }
 
     pub(crate) fn parse(text: &str) -> Self {
-        let mut reader = Reader { rest: text.chars().peekable(), line: 1 };
-        let mut lines = Vec::new();
-        loop {
-            reader.take_while(char::is_whitespace);
-            match reader.rest.peek() {
-                None => return Self(lines),
-                Some('#' | ';') => reader.skip_line(),
-                Some(_) => lines.push(reader.assignment()),
-            }
-        }
+        Self(environment_file::parse(text))
     }
 
     /// The variables that a unit gets. If several lines set one, the last counts. An empty value counts as none.
@@ -70,123 +52,43 @@ impl UnitFile {
         self.0
             .iter()
             .filter_map(|line| {
-                Some(format!("{UNIT_FILE}, line {}: {}", line.number, line.mistake(&known)?))
+                Some(format!("{UNIT_FILE}, line {}: {}", line.number, mistake(line, &known)?))
             })
             .collect()
     }
 }
 
-impl Line {
-    fn mistake(&self, known: &[String]) -> Option<String> {
-        let name = self.name.as_str();
-        if let Some(rest) = name.strip_prefix(BYTE_ORDER_MARK) {
-            let is_harmless = rest.is_empty() || rest.starts_with(['#', ';']);
-            let reason =
-                "systemd ignores it because of the byte-order mark; save the file without one";
-            return (!is_harmless).then(|| reason.to_owned());
-        }
-        if name.split_whitespace().next() == Some("export") && !is_name(name) {
-            return Some("systemd ignores it because of 'export'; remove that word".to_owned());
-        }
-        if self.value.is_none() || !is_name(name) {
-            return Some("systemd ignores it; write NAME=VALUE".to_owned());
-        }
-        if known.iter().any(|known| known == name) {
-            let reason = "systemd treats the comment as part of the value; move it to its own line";
-            return self.has_comment.then(|| reason.to_owned());
-        }
-        if let Some(intended) = intended_variable(&name.to_ascii_uppercase(), known) {
-            return Some(format!("{name} sets no option; did you mean {intended}?"));
-        }
-        // Other names may belong to an unlock program or a source.
-        let daemons = ["KEYHOLE_MANAGER_", "KEYHOLE_NODE_", "KEYHOLE_ROTATOR_"];
-        daemons
-            .iter()
-            .any(|prefix| name.starts_with(prefix))
-            .then(|| format!("{name} sets no option; 'man keyhole' lists the options"))
+fn mistake(line: &Line, known: &[String]) -> Option<String> {
+    let name = line.name.as_str();
+    if let Some(rest) = name.strip_prefix(BYTE_ORDER_MARK) {
+        let is_harmless = rest.is_empty() || rest.starts_with(['#', ';']);
+        let reason = "systemd ignores it because of the byte-order mark; save the file without one";
+        return (!is_harmless).then(|| reason.to_owned());
     }
-}
-
-struct Reader<'a> {
-    rest: Peekable<Chars<'a>>,
-    line: usize,
-}
-
-impl Reader<'_> {
-    fn next_if(&mut self, is_wanted: impl Fn(char) -> bool) -> Option<char> {
-        let next = self.rest.next_if(|c| is_wanted(*c))?;
-        if next == '\n' {
-            self.line += 1;
-        }
-        Some(next)
+    if name.split_whitespace().next() == Some("export") && !is_name(name) {
+        return Some("systemd ignores it because of 'export'; remove that word".to_owned());
     }
-
-    fn take_while(&mut self, is_wanted: impl Fn(char) -> bool) -> String {
-        std::iter::from_fn(|| self.next_if(&is_wanted)).collect()
+    if line.value.is_none() || !is_name(name) {
+        return Some("systemd ignores it; write NAME=VALUE".to_owned());
     }
-
-    fn skip_line(&mut self) {
-        self.take_while(|c| !is_line_end(c));
+    if known.iter().any(|known| known == name) {
+        let reason = "systemd treats the comment as part of the value; move it to its own line";
+        return line.has_comment.then(|| reason.to_owned());
     }
-
-    fn assignment(&mut self) -> Line {
-        let number = self.line;
-        let name = self.take_while(|c| c != '=' && !is_line_end(c)).trim_end().to_owned();
-        if self.next_if(|c| c == '=').is_none() {
-            return Line { number, name, value: None, has_comment: false };
-        }
-        let mut value = String::new();
-        // Quotes count only at the beginning of the value, and directly after other quotes.
-        let has_comment = loop {
-            let spaces = self.take_while(|c| c == ' ' || c == '\t');
-            match self.next_if(|c| c == '\'' || c == '"') {
-                Some('\'') => value += &self.take_while(|c| c != '\''),
-                Some(_) => value += &self.unescape(|c| c == '"', |c| "\"\\`$".contains(c)),
-                None => {
-                    let plain = self.unescape(is_line_end, |_| true);
-                    value += plain.trim_end();
-                    break format!("{spaces}{plain}").replace('\t', " ").contains(" #");
-                }
-            }
-            // Skip the closing quote.
-            self.next_if(|_| true);
-        };
-        Line { number, name, value: Some(value), has_comment }
+    if let Some(intended) = intended_variable(&name.to_ascii_uppercase(), known) {
+        return Some(format!("{name} sets no option; did you mean {intended}?"));
     }
-
-    fn unescape(&mut self, is_end: fn(char) -> bool, is_escapable: fn(char) -> bool) -> String {
-        let mut text = String::new();
-        while let Some(next) = self.next_if(|c| !is_end(c)) {
-            if next != '\\' {
-                text.push(next);
-                continue;
-            }
-            match self.next_if(|_| true) {
-                None | Some('\n') => {}
-                Some(escaped) if is_escapable(escaped) => text.push(escaped),
-                Some(other) => text.extend(['\\', other]),
-            }
-        }
-        text
-    }
-}
-
-fn is_line_end(c: char) -> bool {
-    c == '\n' || c == '\r'
+    // Other names may belong to an unlock program or a source.
+    let daemons = ["KEYHOLE_MANAGER_", "KEYHOLE_NODE_", "KEYHOLE_ROTATOR_"];
+    daemons
+        .iter()
+        .any(|prefix| name.starts_with(prefix))
+        .then(|| format!("{name} sets no option; 'man keyhole' lists the options"))
 }
 
 fn is_name(text: &str) -> bool {
     text.starts_with(|c: char| !c.is_ascii_digit())
         && text.chars().all(|c| c.is_ascii_alphanumeric() || c == '_')
-}
-
-/// Quotes a value for the file, if necessary.
-pub(crate) fn quoted(value: &str) -> String {
-    if value.chars().all(|c| c.is_ascii_alphanumeric() || "/-_.:[]".contains(c)) {
-        value.to_owned()
-    } else {
-        format!("\"{}\"", value.replace('\\', "\\\\").replace('"', "\\\""))
-    }
 }
 
 #[cfg(test)]
@@ -204,7 +106,7 @@ mod tests {
     fn values_are_read_as_systemd_reads_them() {
         let text = format!(
             "# A=1\n; B=2\nC=one\r\n\n C = \"two x\" \nD='a\n\\b'\nE=\nF=a\\\nb\\ c\nexport G=1\nH={}\nI=a\"b",
-            quoted("a \"b\" \\ $c")
+            environment_file::quoted("a \"b\" \\ $c")
         );
         let variables = UnitFile::parse(&text).variables();
         let pairs: Vec<_> = variables.iter().map(|(name, value)| (&**name, &**value)).collect();

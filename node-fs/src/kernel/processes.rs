@@ -169,7 +169,7 @@ impl ProcessStat {
         ProcessId { pid, start: self.start }
     }
 
-    fn parse(text: &str) -> Option<Self> {
+    pub(super) fn parse(text: &str) -> Option<Self> {
         // The name may have spaces and parentheses.
         let program = text.find('(')?;
         let rest = text.rfind(')')?;

@@ -43,7 +43,11 @@ pub async fn last_reloads(units: &[&str]) -> io::Result<BTreeMap<String, UnitRel
     Ok(parse(&String::from_utf8_lossy(&output.stdout), monotonic, SystemTime::now()))
 }
 
-fn parse(output: &str, monotonic: Duration, now: SystemTime) -> BTreeMap<String, UnitReload> {
+pub(super) fn parse(
+    output: &str,
+    monotonic: Duration,
+    now: SystemTime,
+) -> BTreeMap<String, UnitReload> {
     // A unit's state keeps only the last command, which has not run if an earlier one has failed.
     let lines = Vec::from_iter(output.lines().filter(|line| !line.contains("start_time=[n/a]")));
     let reloads = parse_states(&lines.join("\n")).into_iter().filter_map(|(name, unit)| {

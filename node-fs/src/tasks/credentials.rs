@@ -70,7 +70,7 @@ async fn handle_connection(
 
 /// The unit and the credential's name, from the address to which systemd binds its end:
 /// `RANDOM/unit/UNIT/CREDENTIAL`.
-fn parse_address(address: &[u8]) -> Option<(String, String)> {
+pub(super) fn parse_address(address: &[u8]) -> Option<(String, String)> {
     let mut parts = std::str::from_utf8(address).ok()?.split('/').skip(1);
     let kind = parts.next()?;
     let unit = parts.next()?;

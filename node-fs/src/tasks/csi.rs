@@ -4,7 +4,7 @@
 //! Invariants: a pod's volume is mounted only once its files have arrived, so the pod waits until
 //! then. It stays until the kubelet unpublishes it, even if no container uses it.
 
-mod authority;
+pub(super) mod authority;
 mod request;
 
 use std::collections::BTreeSet;

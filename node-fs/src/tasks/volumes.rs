@@ -9,7 +9,7 @@
 //! that a volume is free.
 
 pub mod engines;
-mod plugin;
+pub(super) mod plugin;
 pub mod socket;
 mod store;
 

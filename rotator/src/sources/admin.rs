@@ -34,11 +34,15 @@ impl AdminFile {
             std::str::from_utf8(&bytes).ok().filter(|text| !text.contains('\0')).ok_or_else(
                 || read_error(&"it is not UTF-8, but perhaps UTF-16 or Latin-1; save it as UTF-8"),
             )?;
+        Ok(Self::parse(text))
+    }
+
+    pub(super) fn parse(text: &str) -> Self {
         let lines = strip_bom_str(text)
             .split(['\n', '\r'])
             .map(str::trim)
             .filter(|line| !line.is_empty() && !line.starts_with(['#', ';']));
-        Ok(Self(lines.map(|line| Zeroizing::new(line.to_owned())).collect()))
+        Self(lines.map(|line| Zeroizing::new(line.to_owned())).collect())
     }
 
     pub(super) fn lines(&self) -> impl Iterator<Item = &str> {

@@ -330,7 +330,7 @@ fn user_name(account: &str) -> String {
 }
 
 /// Reads a row of [`Mysql::sessions_query`].
-fn parse_session(row: &str) -> Session {
+pub(super) fn parse_session(row: &str) -> Session {
     let mut columns = row.split('\t');
     let mut next_column = || columns.next().unwrap_or_default().to_owned();
     let id = next_column();

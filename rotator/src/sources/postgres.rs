@@ -168,7 +168,7 @@ FROM pg_stat_activity WHERE usename = '{role}' AND backend_type IS DISTINCT FROM
 }
 
 /// Reads a row of [`sessions_query`].
-fn parse_session(row: &str) -> Result<Session, Failure> {
+pub(super) fn parse_session(row: &str) -> Result<Session, Failure> {
     let [pid, since, from, program] = columns(row);
     if since.is_empty() {
         return Err(Failure::new(

@@ -144,7 +144,7 @@ async fn save_acl(client: &mut ClientProcess) -> Result<(), Failure> {
 }
 
 /// The contents of the administrator's file.
-struct AdminLogin {
+pub(super) struct AdminLogin {
     login: Login,
     /// Only a URL has these two.
     address: Option<Address>,
@@ -172,7 +172,7 @@ fn read_admin_login(settings: &Settings) -> Result<AdminLogin, Failure> {
     Ok(admin)
 }
 
-fn parse_admin_pairs(file: &AdminFile) -> Result<AdminLogin, &'static str> {
+pub(super) fn parse_admin_pairs(file: &AdminFile) -> Result<AdminLogin, &'static str> {
     let pairs: Vec<_> = file
         .lines()
         .filter(|line| admin::parse_group(line).is_none())
@@ -199,7 +199,7 @@ fn unquoted(text: &str) -> &str {
     within('"').or_else(|| within('\'')).unwrap_or(text)
 }
 
-fn parse_admin_url(url: &str) -> Option<AdminLogin> {
+pub(super) fn parse_admin_url(url: &str) -> Option<AdminLogin> {
     let (login, location) = Login::from_url(url).filter(|(_, location)| !location.contains('?'))?;
     let (host, has_tls) = match url.split_once("://")?.0.to_ascii_lowercase().as_str() {
         "redis" | "valkey" => (location.split('/').next()?, false),
@@ -212,7 +212,7 @@ fn parse_admin_url(url: &str) -> Option<AdminLogin> {
 }
 
 /// Reads one role from the lines of `ACL LIST`, such as `user shop_a on #HASH ~* +@all`.
-fn parse_role(list: &[String], name: &str) -> Option<Role> {
+pub(super) fn parse_role(list: &[String], name: &str) -> Option<Role> {
     let rules_for = |user: &str| {
         let mut lines = list.iter().filter_map(|line| line.split_once("user "));
         let rest = lines.find_map(|(_, rest)| rest.strip_prefix(user)?.strip_prefix(' '))?;
@@ -248,7 +248,7 @@ fn client_host(line: &str) -> Option<&str> {
     })
 }
 
-fn parse_session(line: &str, role: &str) -> Option<Session> {
+pub(super) fn parse_session(line: &str, role: &str) -> Option<Session> {
     if field(line, "user") != Some(role) {
         return None;
     }

@@ -11,8 +11,10 @@
 
 mod manager;
 mod node;
+mod programs;
 mod root;
 mod rotator;
+mod settings;
 mod shared;
 mod store;
 
@@ -20,7 +22,7 @@ mod store;
 pub type Decoder = fn(&[u8]);
 
 /// All functions. Each has the name of its fuzz target, which is also the name of its corpus.
-pub const ALL: [(&str, Decoder); 21] = [
+pub const ALL: [(&str, Decoder); 24] = [
     ("assignment", node::assignment),
     ("audit", manager::audit),
     ("backup", manager::backup),
@@ -33,10 +35,13 @@ pub const ALL: [(&str, Decoder); 21] = [
     ("identity", node::identity),
     ("key", shared::key),
     ("node_state", node::node_state),
+    ("option", settings::option),
+    ("other_program", programs::other_program),
     ("peer", manager::peer),
     ("proc", node::proc),
     ("root", root::root),
     ("seal", shared::seal),
+    ("settings_file", settings::settings_file),
     ("snapshot", manager::snapshot),
     ("state_file", node::state_file),
     ("store", store::store),

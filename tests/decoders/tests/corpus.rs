@@ -152,6 +152,29 @@ fn seeds(name: &str) -> Vec<Vec<u8>> {
         "fetched_page" => text(&[
             r#"{"items":[{"name":"a/b","stamp":"1","fields":{"c":"eA==","":""}},{"name":"d","error":"e"}],"next":"d","wait":1}"#,
         ]),
+        "option" => text(&[
+            r#"table {{.ID}}\t{{range .Names}}{{upper . | printf "%-5s"}}{{end}}{{json .Names}}"#,
+            r#"{{if eq .ID 7}}{{.At.Format "2006-01-02"}}{{else}}{{join .Names ","}}{{end}}"#,
+            r"http://DOMAIN\user:p%40@ss@[::1]:3128/",
+            "# a\nA=1 # b\nB='x\ny'\"\\\"\"\r\nexport C=a\\\nb\n",
+        ]),
+        "other_program" => text(&[
+            "PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n\0\0\x0c\x01\x04\0\0\0\x01\x04\x01/\x41\x07/a/sock",
+            r#"{"Name":"web","ID":"a","Opts":{"service":"web"}}"#,
+            "f00/unit/web.service/pw",
+            UNIT_PROPERTIES,
+            "7 (a) b) S 1 7 7 0 -1 4194560 0 0 0 0 1 2 0 0 20 0 1 0 99 0 0",
+            "/secrets/a%2Fb?q=a+b&code=%ff",
+            "id=3 addr=10.0.0.9:4711 name= age=5 user=shop_a\nuser shop_a on #00 ~* +@all",
+            "7\t1700000000\t10.0.0.9:4711\tpsql",
+        ]),
+        "settings_file" => text(&[
+            "name = \"a\"\n[services.web]\nsecrets = [\"source=pw,uid=7\"]\non-rotate = \"reload\"\n",
+            "[db]\nsource = \"postgres\"\nevery = \"30d\"\nbridge = \"none\"\n",
+            "[client]\nuser = keyhole\npassword = 'a b'\n",
+            "rediss://admin:p%40ss@db:6379",
+            "x: &x {a: [1, 2.5, $$b]}\nservices:\n  web:\n    <<: *x\n---\nservices: !override {}\n",
+        ]),
         // Its corpus has a signed token, whose key is gone.
         "id_token" => Vec::new(),
         "template" => text(&[
@@ -200,6 +223,11 @@ const TASKS: &str = r#"{"format":1,"boot":"boot","tasks":[{"id":"0123456789abcde
 
 const MOUNTS: &str = "41 31 0:38 / /sys/fs/cgroup rw,relatime shared:9 master:2 - cgroup2 cgroup2 rw\n\
 77 23 0:51 / /run/a\\040b ro,nosuid - fuse.keyhole keyhole-12-34 rw,user_id=0\n";
+
+const UNIT_PROPERTIES: &str = "ExecReload={ path=/bin/kill ; argv[]=kill ; ignore_errors=no ; \
+start_time=[Mon 2026-01-05 10:00:00 UTC] ; pid=7 ; code=exited ; status=1 }\n\
+Id=web.service\nActiveState=active\nSubState=running\nMainPID=7\nNRestarts=2\n\
+StateChangeTimestampMonotonic=5000000\n\n";
 
 const AUDIT: &str = include_str!("audit.jsonl");
 

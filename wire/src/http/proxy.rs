@@ -29,7 +29,8 @@ impl ProxySettings {
         Self { matcher: Matcher::builder().build_lossy(), warning: None }
     }
 
-    fn read(variable: impl Fn(&str) -> Option<Vec<u8>>) -> Self {
+    /// `variable` gives the value of an environment variable.
+    pub fn read(variable: impl Fn(&str) -> Option<Vec<u8>>) -> Self {
         let value = |name| variable(name).filter(|value| !value.trim_ascii().is_empty());
         let exempt = value("NO_PROXY").or_else(|| value("no_proxy")).unwrap_or_default();
         let mut warning = None;

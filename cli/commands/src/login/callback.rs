@@ -41,7 +41,7 @@ impl Callback {
     }
 }
 
-fn parse_query(query: &str) -> Fields {
+pub(crate) fn parse_query(query: &str) -> Fields {
     let decode =
         |text: &str| percent_decode_str(&text.replace('+', " ")).decode_utf8_lossy().into_owned();
     let pairs = query.split('&').filter_map(|pair| pair.split_once('='));

@@ -38,7 +38,7 @@ struct ServiceForm<T> {
 }
 
 #[derive(Debug, Default)]
-pub(super) struct ServiceFile {
+pub(crate) struct ServiceFile {
     pub(super) name: Option<String>,
     pub(super) services: Vec<v1::CreateServiceRequest>,
     /// For each service, its line number and those of its grants.
@@ -74,7 +74,7 @@ impl LineIndex {
 }
 
 /// Parses a file of services. An error begins with its line number.
-pub(super) fn parse(bytes: &[u8]) -> Result<ServiceFile, String> {
+pub(crate) fn parse(bytes: &[u8]) -> Result<ServiceFile, String> {
     let index = LineIndex::new(bytes);
     let not_utf8 = "this is not UTF-8, but perhaps UTF-16 or Latin-1; save the file as UTF-8";
     let text =

@@ -113,7 +113,7 @@ fn replaces(value: &Value) -> bool {
     [value, &value[0], &value[REPLACES]].iter().any(|marker| *marker == REPLACES)
 }
 
-fn merge(base: &mut Value, later: Value) {
+pub(super) fn merge(base: &mut Value, later: Value) {
     match (base, later) {
         (base, later) if replaces(&later) => *base = later,
         (Value::Object(base), Value::Object(later)) => {
@@ -174,7 +174,10 @@ fn one_or_many(value: &Value) -> &[Value] {
 
 /// The documents of a file. Only Compose can read some, such as one whose path has a variable.
 fn read(file: &Path) -> Vec<Value> {
-    let text = std::fs::read_to_string(file).unwrap_or_default();
+    parse(&std::fs::read_to_string(file).unwrap_or_default())
+}
+
+pub(super) fn parse(text: &str) -> Vec<Value> {
     let mut loader = TagMarker::default();
     let _unreadable =
         Parser::new_from_str(text.trim_start_matches('\u{feff}')).load(&mut loader, true);

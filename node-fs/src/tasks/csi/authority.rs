@@ -39,7 +39,7 @@ pub(super) fn rewrite(mut kubelet: UnixStream) -> DuplexStream {
     served
 }
 
-async fn forward(
+pub(crate) async fn forward(
     mut from: impl AsyncRead + Unpin,
     mut to: impl AsyncWrite + Unpin,
 ) -> io::Result<()> {

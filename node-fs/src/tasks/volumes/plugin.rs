@@ -22,7 +22,7 @@ use super::store::ContainerEngine;
 /// The fields of all requests. Each request uses only some of them.
 #[derive(Debug, Default, Deserialize)]
 #[serde(rename_all = "PascalCase", default)]
-struct Call {
+pub(crate) struct Call {
     name: String,
     #[serde(rename = "ID")]
     id: String,
@@ -53,7 +53,7 @@ fn ok(body: Value) -> Reply {
     Ok(body.to_string())
 }
 
-fn parse_request(body: &Bytes) -> Result<Call, String> {
+pub(crate) fn parse_request(body: &Bytes) -> Result<Call, String> {
     // If the connection breaks, Docker repeats its request with an empty body.
     let call = if body.is_empty() { Ok(Call::default()) } else { serde_json::from_slice(body) };
     match call {

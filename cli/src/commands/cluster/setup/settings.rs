@@ -6,6 +6,7 @@ use std::io::{self, Write};
 use std::net::{IpAddr, SocketAddr, UdpSocket};
 use std::path::{Path, PathBuf};
 
+use keyhole_client::options::environment_file::quoted;
 use keyhole_client::options::host::NODE_SOCKET;
 use keyhole_manager::app::ManagerConfig;
 use keyhole_manager::unlock::UnlockProgram;
@@ -15,7 +16,7 @@ use keyhole_terminal::failure::Failure;
 use crate::commands::manager::ManagerRunArgs;
 use crate::commands::node::NodeRunArgs;
 use crate::options::config::{LayeredCommand, UnitEnvironment};
-use crate::options::unit_file::{CommandLine, UNIT_FILE, UnitFile, quoted};
+use crate::options::unit_file::{CommandLine, UNIT_FILE, UnitFile};
 
 const ADVERTISE: &str = "KEYHOLE_MANAGER_RUN_ADVERTISE";
 const KEK_FILE: &str = "KEYHOLE_MANAGER_RUN_KEK_FILE";
