@@ -6,7 +6,7 @@
 
 use std::collections::VecDeque;
 use std::fs::{self, DirBuilder, File, OpenOptions};
-use std::io::{self, Seek, SeekFrom, Write};
+use std::io::{self, BufRead, Seek, SeekFrom, Write};
 use std::os::unix::fs::{DirBuilderExt, FileExt, MetadataExt, OpenOptionsExt};
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
@@ -61,17 +61,13 @@ impl AuditFile {
         for (_, path) in files.iter().rev() {
             let found = FileSummary::scan(path)?;
             head = found.head;
-            let is_closed =
-                found.newer || path.extension().is_some_and(|extension| extension == "gz");
-            newest.get_or_insert((found.chained_len, is_closed));
+            newest.get_or_insert((found.chained_len, found.is_closed));
             if head.is_some() {
                 break;
             }
         }
         let number = files.last().map_or(1, |(number, _)| *number);
         let (number, chained_len) = match newest.unwrap_or((0, false)) {
-            // Do not append to a compressed file, or to a file that a newer version of keyhole wrote.
-            // In the second, readers expect only lines of the newer format.
             (_, true) => (number.saturating_add(1), 0),
             (chained_len, false) => (number, chained_len),
         };
@@ -135,7 +131,7 @@ impl AuditFile {
         for (_, path) in files(&self.dir)?.iter().rev() {
             let mut first = None;
             let mut found = None;
-            for_each_line(path, |ChainedLine { head, .. }, _| {
+            for_each_line(read::open(path)?, |ChainedLine { head, .. }, _| {
                 first = first.or(Some(head));
                 if found.is_none() && head.seq == seq {
                     found = Some(head);
@@ -155,7 +151,7 @@ impl AuditFile {
         for (_, path) in files(&self.dir)?.iter().rev() {
             let mut after = VecDeque::new();
             let mut reached = false;
-            for_each_line(path, |line, _| match line::index(line.body) {
+            for_each_line(read::open(path)?, |line, _| match line::index(line.body) {
                 Some(found) if found <= index => {
                     after.clear();
                     reached = true;
@@ -353,18 +349,21 @@ struct FileSummary {
     head: Option<ChainHead>,
     /// Length of the file up to the end of that line.
     chained_len: u64,
-    /// Whether a newer version of keyhole wrote the file.
-    newer: bool,
+    /// Whether nothing may be appended, because the file is compressed, or because a newer version of
+    /// keyhole wrote it. Readers would not understand further lines.
+    is_closed: bool,
 }
 
 impl FileSummary {
     fn scan(path: &Path) -> io::Result<Self> {
-        let mut summary = Self::default();
-        let read = for_each_line(path, |line, end| {
+        let file = read::open_and_detect(path)?;
+        let has_suffix = path.extension().is_some_and(|extension| extension == "gz");
+        let mut summary = Self { is_closed: file.is_compressed || has_suffix, ..Self::default() };
+        let read = for_each_line(file.lines, |line, end| {
             summary.head = Some(line.head);
             summary.chained_len = end;
             if let Some(MetaLine::File(start)) = MetaLine::parse(line.body) {
-                summary.newer |= start.is_newer();
+                summary.is_closed |= start.is_newer();
             }
         });
         match read {
@@ -376,8 +375,10 @@ impl FileSummary {
 }
 
 /// Calls `visit` with each line of the chain in a file, and with the offset of the line's end.
-fn for_each_line(path: &Path, mut visit: impl FnMut(ChainedLine<'_>, u64)) -> io::Result<()> {
-    let mut reader = read::open(path)?;
+fn for_each_line(
+    mut reader: impl BufRead,
+    mut visit: impl FnMut(ChainedLine<'_>, u64),
+) -> io::Result<()> {
     let mut line = Vec::new();
     let mut end = 0;
     while read::next_line(&mut reader, &mut line)? {

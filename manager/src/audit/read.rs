@@ -26,6 +26,16 @@ const GZIP_MAGIC: &[u8] = &[0x1f, 0x8b];
 /// The file cannot be read. Later, the reader returns [`io::ErrorKind::InvalidData`] if a compressed
 /// file was changed or cut off.
 pub fn open(path: &Path) -> io::Result<Box<dyn BufRead + Send>> {
+    open_and_detect(path).map(|file| file.lines)
+}
+
+pub(super) struct OpenedFile {
+    pub(super) lines: Box<dyn BufRead + Send>,
+    /// Whether the content says so, whatever the name.
+    pub(super) is_compressed: bool,
+}
+
+pub(super) fn open_and_detect(path: &Path) -> io::Result<OpenedFile> {
     let file = match File::open(path) {
         Err(error) if error.kind() == io::ErrorKind::NotFound => {
             File::open(path.with_added_extension("gz")).map_err(|_| error)?
@@ -35,9 +45,10 @@ pub fn open(path: &Path) -> io::Result<Box<dyn BufRead + Send>> {
     let mut file = BufReader::with_capacity(BUFFER_BYTES, file);
     if file.fill_buf()?.starts_with(GZIP_MAGIC) {
         let decoder = GzipReader(MultiGzDecoder::new(file));
-        return Ok(Box::new(BufReader::with_capacity(BUFFER_BYTES, decoder)));
+        let lines = Box::new(BufReader::with_capacity(BUFFER_BYTES, decoder));
+        return Ok(OpenedFile { lines, is_compressed: true });
     }
-    Ok(Box::new(file))
+    Ok(OpenedFile { lines: Box::new(file), is_compressed: false })
 }
 
 /// Reads the next line with its line break into `line`. Returns `false` at the end of the file. An
