@@ -9,6 +9,7 @@ use tokio::sync::watch;
 
 use super::agent::AgentStatus;
 use super::join::Membership;
+use crate::memory::registry::replace_file;
 
 /// Call this before any task can start, because a rotator without these files trusts its own addresses.
 ///
@@ -34,10 +35,8 @@ pub async fn keep_current(
 }
 
 fn share(path: &Path, text: &str) {
-    if fs::read_to_string(path).is_ok_and(|written| written == text) {
-        return;
-    }
-    let written = fs::write(path, text)
+    let is_current = fs::read_to_string(path).is_ok_and(|written| written == text);
+    let written = if is_current { Ok(()) } else { replace_file(path, text.as_bytes()) }
         .and_then(|()| fs::set_permissions(path, Permissions::from_mode(0o644)));
     if let Err(error) = written {
         tracing::warn!(%error, path = %path.display(), "cannot inform this machine's other clients");

@@ -164,8 +164,10 @@ fn the_rotator_of_a_copy_waits_until_a_manager_accepts_its_node() {
     assert!(copy.keyhole(args("ls")).stderr.contains("may be a copy"));
     let member_file = copy.socket().with_extension("member");
     let membership = std::fs::read(&member_file).unwrap();
-    std::fs::write(&member_file, [0xff]).unwrap();
-    assert!(copy.keyhole(args("ls")).stderr.contains("cannot read"), "a damaged file is no excuse");
+    for damaged in [&[0xff][..], &[], &membership[..10]] {
+        std::fs::write(&member_file, damaged).unwrap();
+        assert!(copy.keyhole(args("ls")).stderr.contains("cannot read"), "{damaged:?}");
+    }
     std::fs::write(&member_file, membership).unwrap();
 
     let rotator = Daemon::start(test_env, "rotator", copy.command(args("run")));

@@ -36,15 +36,17 @@ impl Context {
         if !path.exists() && self.node_socket == Path::new(NODE_SOCKET) {
             path = manager_file::LASTING_MEMBER_FILE.into();
         }
-        match fs::read_to_string(&path) {
-            Ok(text) => Ok(self.entry(&text)),
-            Err(error) if path.exists() => Err(Failure::new(format!(
-                "cannot read {}: {error}; the rotator waits, because the machine may be a copy; \
-                 make the file readable, or restart the node",
-                path.display()
-            ))),
-            Err(_) => Ok(None),
-        }
+        let reason = match fs::read_to_string(&path) {
+            Ok(text) if text.ends_with('\n') => return Ok(self.entry(&text)),
+            Ok(_) => "it is incomplete".to_owned(),
+            Err(error) if path.exists() => error.to_string(),
+            Err(_) => return Ok(None),
+        };
+        Err(Failure::new(format!(
+            "cannot read {}: {reason}; the rotator waits, because the machine may be a copy; \
+             restart the node, which repairs the file",
+            path.display()
+        )))
     }
 
     pub(super) fn manager_of_node(&self) -> Option<String> {
