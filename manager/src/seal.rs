@@ -19,8 +19,8 @@ mod value_key;
 
 pub(crate) use ca_key::CaKey;
 pub use certificates::certificate_expiry;
+pub use input::input_info;
 pub(crate) use input::{InputKey, InputOpener};
-pub use input::{InputPurpose, input_aad, input_info};
 pub use keyring::KeyringError;
 pub(crate) use keyring::{KeyHolderProof, Keyring};
 pub(crate) use member_key::{KeyPurpose, MemberKey, MemberKeyError, seal_key_for_members};

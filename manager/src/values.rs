@@ -7,13 +7,14 @@ use keyhole_domain::{
 };
 use keyhole_proto::v1;
 use keyhole_state::{Rejection, SealedValue, State};
+use keyhole_wire::seal::InputPurpose;
 use tokio::runtime::{Handle, RuntimeFlavor};
 use tokio::task::block_in_place;
 use tonic::Status;
 
 use crate::authz::{AuthorizedCaller, AuthorizedOperator};
 use crate::manager::Manager;
-use crate::seal::{InputOpener, InputPurpose, OpaqueValue, SealingKey, input_info};
+use crate::seal::{InputOpener, OpaqueValue, SealingKey, input_info};
 use crate::status::{internal, invalid, rejected};
 
 type Reply<T> = Result<T, Status>;

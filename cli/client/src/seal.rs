@@ -1,49 +1,12 @@
 //! Seals values. A sealed value is encrypted so that only one manager can read it.
 
-use std::fmt;
-
 use keyhole_domain::ClusterId;
 use keyhole_proto::v1;
 use keyhole_secmem::SecretBytes;
 use keyhole_terminal::failure::Failure;
-use keyhole_wire::seal::{Aad, Protocol, ReceiverPublicKey, SealError, SealInfo, StreamSealer};
-
-/// The kind of request for which a value is sealed. The manager refuses the value in any other kind
-/// of request.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum SealPurpose {
-    /// `secret create`
-    Create,
-    /// `secret rotate`
-    Rotate,
-    /// `secret apply`
-    Apply,
-    /// The passphrase of `cluster backup`
-    Backup,
-    /// `cluster unlock`
-    Unlock,
-    /// The key of `cluster ca --rotate --ca-key`
-    RotateCa,
-}
-
-impl SealPurpose {
-    fn label(self) -> &'static str {
-        match self {
-            Self::Create => "create",
-            Self::Rotate => "rotate",
-            Self::Apply => "apply",
-            Self::Backup => "backup",
-            Self::Unlock => "unlock",
-            Self::RotateCa => "rotate-ca",
-        }
-    }
-}
-
-impl fmt::Display for SealPurpose {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.write_str(self.label())
-    }
-}
+use keyhole_wire::seal::{
+    InputPurpose, Protocol, ReceiverPublicKey, SealError, SealInfo, StreamSealer,
+};
 
 /// The manager process that can open the sealed values. If the connection uses TLS, the values are
 /// valid only on this connection.
@@ -94,7 +57,7 @@ impl SealRecipient {
     /// gives it. For a value that is not a secret, it is a description such as `passphrase`.
     pub fn seal(
         &self,
-        purpose: SealPurpose,
+        purpose: InputPurpose,
         name: &str,
         value: &SecretBytes,
     ) -> Result<v1::SealedInput, Failure> {
@@ -103,7 +66,7 @@ impl SealRecipient {
 
     /// Starts a sequence for the values of one request. The request must list them in the order
     /// in which they were sealed.
-    pub(crate) fn sequence(&self, purpose: SealPurpose) -> SealSequence<'_> {
+    pub(crate) fn sequence(&self, purpose: InputPurpose) -> SealSequence<'_> {
         SealSequence { recipient: self, purpose, sealer: None }
     }
 }
@@ -111,7 +74,7 @@ impl SealRecipient {
 /// Seals several values with one key agreement, if the manager's version can open them.
 pub(crate) struct SealSequence<'a> {
     recipient: &'a SealRecipient,
-    purpose: SealPurpose,
+    purpose: InputPurpose,
     sealer: Option<StreamSealer>,
 }
 
@@ -125,10 +88,10 @@ impl SealSequence<'_> {
         self.seal_next(name, value).map_err(|error| {
             let purpose = self.purpose;
             let message = match purpose {
-                SealPurpose::Create | SealPurpose::Rotate | SealPurpose::Apply => {
+                InputPurpose::Create | InputPurpose::Rotate | InputPurpose::Apply => {
                     format!("secret {name}: cannot seal its value")
                 }
-                SealPurpose::Backup | SealPurpose::Unlock | SealPurpose::RotateCa => {
+                InputPurpose::Backup | InputPurpose::Unlock | InputPurpose::RotateCa => {
                     format!("cannot seal the {name}")
                 }
             };
@@ -137,7 +100,7 @@ impl SealSequence<'_> {
     }
 
     fn seal_next(&mut self, name: &str, value: &SecretBytes) -> Result<v1::SealedInput, SealError> {
-        let aad = Aad::new().text(self.purpose.label()).text(name);
+        let aad = self.purpose.aad(name);
         let SealRecipient { key, info, sequences, .. } = self.recipient;
         // `enc` is HPKE's encapsulated key. An empty one tells the manager to continue with the
         // context of the previous value.
@@ -154,7 +117,7 @@ impl SealSequence<'_> {
 #[cfg(test)]
 mod tests {
 
-    use keyhole_wire::seal::ReceiverKeyPair;
+    use keyhole_wire::seal::{Aad, ReceiverKeyPair};
 
     use super::*;
 
@@ -171,7 +134,7 @@ mod tests {
         };
         let value = SecretBytes::copy_and_wipe(&mut b"hunter2".to_vec()).unwrap();
         let recipient = SealRecipient::new(&key, None).unwrap();
-        let sealed = recipient.seal(SealPurpose::Rotate, "db", &value).unwrap();
+        let sealed = recipient.seal(InputPurpose::Rotate, "db", &value).unwrap();
         let info = SealInfo::new(Protocol::CliToManager, &cluster, "operator", "m");
         let open = |purpose: &str, name: &str| {
             let aad = Aad::new().text(purpose).text(name);
@@ -196,7 +159,7 @@ mod tests {
                 ..Default::default()
             };
             let recipient = SealRecipient::new(&key, None).unwrap();
-            let mut sequence = recipient.sequence(SealPurpose::Rotate);
+            let mut sequence = recipient.sequence(InputPurpose::Rotate);
             let agreements =
                 ["a", "b", "c"].map(|name| !sequence.seal(name, &value).unwrap().enc.is_empty());
             assert_eq!(agreements, [true, !sequences, !sequences]);

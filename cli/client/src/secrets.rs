@@ -9,11 +9,12 @@ use keyhole_proto::v1::rotate_secrets_request::Item as SealedItem;
 use keyhole_rotator::stores::walk::NamedItem;
 use keyhole_secmem::SecretBytes;
 use keyhole_terminal::failure::Failure;
+use keyhole_wire::seal::InputPurpose;
 use keyhole_wire::task_status::judge_for_older_manager;
 use tonic::Status;
 
 use crate::manager::{ManagerClient, object_request};
-use crate::seal::{SealPurpose, SealRecipient};
+use crate::seal::SealRecipient;
 
 /// What [`apply`] did to a secret.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -132,7 +133,7 @@ pub async fn apply<V: Borrow<SecretBytes>>(
     if request.template {
         manager.require_level(min_level::TEMPLATES, "a template").await?;
     }
-    let items = seal(&manager.seal_recipient().await?, SealPurpose::Apply, items)?;
+    let items = seal(&manager.seal_recipient().await?, InputPurpose::Apply, items)?;
     apply_sealed(manager, v1::ApplySecretsRequest { items, ..request }).await
 }
 
@@ -156,7 +157,7 @@ pub async fn apply_sealed(
 /// after the request is full.
 pub fn seal<V: Borrow<SecretBytes>>(
     recipient: &SealRecipient,
-    purpose: SealPurpose,
+    purpose: InputPurpose,
     values: impl IntoIterator<Item = Result<(String, V), Failure>>,
 ) -> Result<Vec<SealedItem>, Failure> {
     // The encoding adds at most this many bytes to each item.
@@ -171,9 +172,10 @@ pub fn seal<V: Borrow<SecretBytes>>(
         let value = sequence.seal(&secret, value.borrow())?;
         bytes += secret.len() + value.enc.len() + value.ciphertext.len() + FRAME_BYTES;
         if bytes > MAX_REQUEST_BYTES {
+            let verb = purpose.label();
             return Err(Failure::new(format!(
-                "cannot {purpose} {count} secrets in one command, because a request is limited to \
-                 {} MiB: {purpose} the first {}, then the others",
+                "cannot {verb} {count} secrets in one command, because a request is limited to \
+                 {} MiB: {verb} the first {}, then the others",
                 MAX_REQUEST_BYTES >> 20,
                 sealed.len()
             )));

@@ -26,12 +26,12 @@ use clap::{Args, Subcommand};
 use keyhole_client::manager::{ManagerClient, failure_about};
 use keyhole_client::options::global::GlobalOptions;
 use keyhole_client::options::labels::{self, Label};
-use keyhole_client::seal::SealPurpose;
 use keyhole_proto::v1;
 use keyhole_terminal::console::Console;
 use keyhole_terminal::failure::Failure;
 use keyhole_terminal::prompt::send_confirmed;
 use keyhole_terminal::value::{self, ValueOptions};
+use keyhole_wire::seal::InputPurpose;
 
 use crate::audit::query;
 
@@ -223,7 +223,7 @@ impl SecretCreateArgs {
         let mut manager = ManagerClient::connect(global).await?;
         let recipient = manager.seal_recipient().await?;
         let request = v1::CreateSecretRequest {
-            value: Some(recipient.seal(SealPurpose::Create, name.as_str(), &value)?),
+            value: Some(recipient.seal(InputPurpose::Create, name.as_str(), &value)?),
             name: self.name,
             labels,
             expires_at,

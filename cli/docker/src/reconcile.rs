@@ -7,12 +7,12 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
 use keyhole_client::manager::{ManagerClient, failure_about, object_request};
-use keyhole_client::seal::SealPurpose;
 use keyhole_client::secrets::{self, AppliedSecret, apply, lost_rollback_warning, remove};
 use keyhole_domain::{ImportedVersions, MAX_REQUEST_BYTES, min_level};
 use keyhole_proto::v1;
 use keyhole_secmem::SecretBytes;
 use keyhole_terminal::failure::Failure;
+use keyhole_wire::seal::InputPurpose;
 use serde_json::json;
 use tokio::time::{Instant, sleep};
 use tonic::{Code, Response, Status};
@@ -398,7 +398,7 @@ impl<'a> Reconciler<'a> {
             labels.insert(ImportedVersions::LABEL.to_owned(), imported.to_string());
         }
         let value =
-            Some(self.manager.seal_recipient().await?.seal(SealPurpose::Create, name, value)?);
+            Some(self.manager.seal_recipient().await?.seal(InputPurpose::Create, name, value)?);
         let request = v1::CreateSecretRequest {
             name: name.to_owned(),
             labels,

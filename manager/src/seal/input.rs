@@ -5,39 +5,11 @@
 use keyhole_domain::ClusterId;
 use keyhole_proto::v1;
 use keyhole_secmem::{LockError, SecretBytes};
-use keyhole_wire::seal::{Aad, Protocol, ReceiverKeyPair, SealError, SealInfo, StreamOpener};
+use keyhole_wire::seal::{
+    Aad, InputPurpose, Protocol, ReceiverKeyPair, SealError, SealInfo, StreamOpener,
+};
 
 use super::OpaqueValue;
-
-/// What a value from an operator is for. The CLI binds the value to this purpose.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum InputPurpose {
-    /// The first version of a new secret.
-    Create,
-    /// The next version of a secret.
-    Rotate,
-    /// The value that a secret should have.
-    Apply,
-    /// The passphrase of a backup.
-    Backup,
-    /// The unlock key of a locked manager.
-    Unlock,
-    /// The key of a root CA.
-    RotateCa,
-}
-
-impl InputPurpose {
-    fn label(self) -> &'static str {
-        match self {
-            Self::Create => "create",
-            Self::Rotate => "rotate",
-            Self::Apply => "apply",
-            Self::Backup => "backup",
-            Self::Unlock => "unlock",
-            Self::RotateCa => "rotate-ca",
-        }
-    }
-}
 
 /// The CLI's name in the HPKE info of the values that it sends.
 const OPERATOR: &str = "operator";
@@ -51,13 +23,6 @@ pub fn input_info(cluster: &ClusterId, manager: &str, exporter: Option<&[u8; 32]
         Some(exporter) => info.exporter(exporter),
         None => info,
     }
-}
-
-/// The associated data of a value from the CLI: the operation, and a name. For a secret, this is
-/// the name that the operator typed.
-#[must_use]
-pub fn input_aad(operation: InputPurpose, name: &str) -> Aad {
-    Aad::new().text(operation.label()).text(name)
 }
 
 /// The key pair to which operators seal values. It is never stored.
@@ -94,14 +59,14 @@ impl InputOpener<'_> {
         name: &str,
         sealed: &v1::SealedInput,
     ) -> Result<OpaqueValue, SealError> {
-        self.open(&input_aad(purpose, name), sealed).map(OpaqueValue)
+        self.open(&purpose.aad(name), sealed).map(OpaqueValue)
     }
 
     pub(crate) fn open_unlock_key(
         mut self,
         sealed: &v1::SealedInput,
     ) -> Result<SecretBytes, SealError> {
-        self.open(&input_aad(InputPurpose::Unlock, "unlock key"), sealed)
+        self.open(&InputPurpose::Unlock.aad("unlock key"), sealed)
     }
 
     /// Opens the key of a root CA that an operator imports.
@@ -109,14 +74,14 @@ impl InputOpener<'_> {
         mut self,
         sealed: &v1::SealedInput,
     ) -> Result<SecretBytes, SealError> {
-        self.open(&input_aad(InputPurpose::RotateCa, "CA key"), sealed)
+        self.open(&InputPurpose::RotateCa.aad("CA key"), sealed)
     }
 
     pub(super) fn open_passphrase(
         mut self,
         sealed: &v1::SealedInput,
     ) -> Result<SecretBytes, SealError> {
-        self.open(&input_aad(InputPurpose::Backup, "passphrase"), sealed)
+        self.open(&InputPurpose::Backup.aad("passphrase"), sealed)
     }
 
     fn open(&mut self, aad: &Aad, sealed: &v1::SealedInput) -> Result<SecretBytes, SealError> {

@@ -2,9 +2,9 @@
 
 use std::collections::BTreeMap;
 
-use keyhole_manager::seal::InputPurpose;
 use keyhole_proto::v1;
 use keyhole_proto::v1::OperatorRole;
+use keyhole_wire::seal::InputPurpose;
 use tonic::{Code, Status};
 
 use crate::support::*;

@@ -4,10 +4,10 @@
 use std::collections::BTreeMap;
 
 use crate::support::*;
-use keyhole_manager::seal::{InputPurpose, input_aad, input_info};
+use keyhole_manager::seal::input_info;
 use keyhole_proto::v1;
 use keyhole_secmem::SecretBytes;
-use keyhole_wire::seal::{ReceiverPublicKey, StreamSealer};
+use keyhole_wire::seal::{InputPurpose, ReceiverPublicKey, StreamSealer};
 use tonic::Code;
 
 #[tokio::test(flavor = "multi_thread")]
@@ -172,8 +172,7 @@ async fn several_values_come_in_one_hpke_context_and_in_their_order() {
     let (mut context, enc) = StreamSealer::new(&to, &info).unwrap();
     let mut items = ["a", "b", "c"].map(|name| {
         let value = SecretBytes::copy_and_wipe(&mut name.repeat(20).into_bytes()).unwrap();
-        let ciphertext =
-            context.seal(&input_aad(InputPurpose::Rotate, name), &value).unwrap().into();
+        let ciphertext = context.seal(&InputPurpose::Rotate.aad(name), &value).unwrap().into();
         let enc = if name == "a" { enc.clone().into() } else { Default::default() };
         let value = Some(v1::SealedInput { enc, ciphertext });
         v1::rotate_secrets_request::Item { secret: name.into(), value }

@@ -4,10 +4,10 @@
 use std::fmt::Write;
 
 use keyhole_manager::authz::act;
-use keyhole_manager::seal::InputPurpose;
 use keyhole_proto::v1;
 use keyhole_proto::v1::OperatorRole;
 use keyhole_state::Role;
+use keyhole_wire::seal::InputPurpose;
 use keyhole_wire::tls::certificate::{csr_for_key, key_and_csr};
 use tonic::Code;
 

@@ -8,13 +8,15 @@ use std::time::Duration;
 use hyper_util::rt::TokioIo;
 use keyhole_domain::{ClusterId, Revision, TaskId};
 use keyhole_manager::app::{self, ManagerConfig, RunningManager};
-use keyhole_manager::seal::{InputPurpose, input_aad, input_info, stream_aad, stream_info};
+use keyhole_manager::seal::{input_info, stream_aad, stream_info};
 use keyhole_proto::v1;
 use keyhole_proto::v1::ca_client::CaClient;
 use keyhole_proto::v1::dispatch_client::DispatchClient;
 use keyhole_proto::v1::operator_client::OperatorClient;
 use keyhole_secmem::SecretBytes;
-use keyhole_wire::seal::{ReceiverKeyPair, ReceiverPublicKey, StreamOpener, seal_one};
+use keyhole_wire::seal::{
+    InputPurpose, ReceiverKeyPair, ReceiverPublicKey, StreamOpener, seal_one,
+};
 use keyhole_wire::tls::certificate::key_and_csr;
 use keyhole_wire::tls::{Identity, LiveTls, connect};
 use tempfile::TempDir;
@@ -252,7 +254,7 @@ pub(crate) async fn sealed_over(
     let to = ReceiverPublicKey::try_from(key.public_key.as_ref()).unwrap();
     let value = SecretBytes::copy_and_wipe(&mut value.to_vec()).unwrap();
     let info = input_info(&cluster, &key.manager, exporter);
-    let sealed = seal_one(&to, &info, &input_aad(operation, name), &value).unwrap();
+    let sealed = seal_one(&to, &info, &operation.aad(name), &value).unwrap();
     v1::SealedInput { enc: sealed.enc.into(), ciphertext: sealed.ciphertext.into() }
 }
 

@@ -3,10 +3,10 @@
 use std::collections::BTreeMap;
 
 use keyhole_domain::PROJECT_LABEL;
-use keyhole_manager::seal::InputPurpose;
 use keyhole_proto::v1;
 use keyhole_proto::v1::rotate_at_source_request::{Begin, Deliver, Step};
 use keyhole_proto::v1::{follow_store_request, rotate_secrets_request};
+use keyhole_wire::seal::InputPurpose;
 use keyhole_wire::status::is_question;
 use rcgen::{CertificateParams, KeyPair, date_time_ymd};
 use tonic::Status;

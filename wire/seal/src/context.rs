@@ -30,6 +30,44 @@ impl Protocol {
     }
 }
 
+/// The kind of request for which the CLI seals a value. The manager refuses the value in any other
+/// kind of request.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum InputPurpose {
+    /// The first version of a new secret.
+    Create,
+    /// The next version of a secret.
+    Rotate,
+    /// The value that a secret should have.
+    Apply,
+    /// The passphrase of a backup.
+    Backup,
+    /// The unlock key of a locked manager.
+    Unlock,
+    /// The key of a root CA.
+    RotateCa,
+}
+
+impl InputPurpose {
+    /// For a secret, `name` is the name that the operator typed.
+    #[must_use]
+    pub fn aad(self, name: &str) -> Aad {
+        Aad::new().text(self.label()).text(name)
+    }
+
+    #[must_use]
+    pub fn label(self) -> &'static str {
+        match self {
+            Self::Create => "create",
+            Self::Rotate => "rotate",
+            Self::Apply => "apply",
+            Self::Backup => "backup",
+            Self::Unlock => "unlock",
+            Self::RotateCa => "rotate-ca",
+        }
+    }
+}
+
 /// What a sealed value is for: its purpose, cluster, sender and receiver, and the TLS connection if
 /// there is one. This is the `info` of HPKE.
 #[derive(Debug, Clone, PartialEq, Eq)]

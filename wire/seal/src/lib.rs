@@ -12,7 +12,7 @@ mod kem;
 mod keys;
 
 pub use cipher::{Cipher, NONCE_LEN};
-pub use context::{Aad, Protocol, SealInfo};
+pub use context::{Aad, InputPurpose, Protocol, SealInfo};
 pub use keys::{ReceiverKeyPair, ReceiverPublicKey};
 
 use hpke::aead::{AeadCtxR, AeadCtxS, AeadTag, AesGcm256};

@@ -12,11 +12,11 @@ use std::path::{Path, PathBuf};
 use clap::Args;
 use keyhole_client::manager::ManagerClient;
 use keyhole_client::options::global::GlobalOptions;
-use keyhole_client::seal::SealPurpose;
 use keyhole_proto::v1;
 use keyhole_terminal::console::Console;
 use keyhole_terminal::failure::Failure;
 use keyhole_terminal::value::protect_process;
+use keyhole_wire::seal::InputPurpose;
 use rustix::fs::{AtFlags, CWD, RenameFlags, fsync, linkat, renameat_with};
 use rustix::io::Errno;
 use tonic::Streaming;
@@ -72,7 +72,7 @@ impl ClusterBackupArgs {
         let passphrase = match passphrase {
             Some(passphrase) => {
                 let recipient = manager.seal_recipient().await?;
-                Some(recipient.seal(SealPurpose::Backup, "passphrase", &passphrase)?)
+                Some(recipient.seal(InputPurpose::Backup, "passphrase", &passphrase)?)
             }
             None => None,
         };

@@ -11,11 +11,12 @@ use std::os::unix::fs::MetadataExt;
 use std::path::Path;
 
 use keyhole_client::credentials::expect_file;
-use keyhole_client::seal::{SealPurpose, SealRecipient};
+use keyhole_client::seal::SealRecipient;
 use keyhole_proto::v1;
 use keyhole_secmem::{ReadError, SecretBytes};
 use keyhole_terminal::failure::Failure;
 use keyhole_terminal::value::protect_process;
+use keyhole_wire::seal::InputPurpose;
 
 const MAX_FILE_BYTES: usize = 64 << 10;
 
@@ -34,7 +35,7 @@ impl ImportedCa {
 
     /// Encrypts the private key, so that only the receiving manager can read it.
     pub(super) fn sealed_for(self, recipient: &SealRecipient) -> Result<v1::BroughtCa, Failure> {
-        let key = recipient.seal(SealPurpose::RotateCa, "CA key", &self.key)?;
+        let key = recipient.seal(InputPurpose::RotateCa, "CA key", &self.key)?;
         Ok(v1::BroughtCa { certificate: self.certificate.into(), key: Some(key) })
     }
 }

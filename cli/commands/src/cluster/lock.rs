@@ -8,13 +8,12 @@ use std::time::Duration;
 use clap::Args;
 use keyhole_client::manager::ManagerClient;
 use keyhole_client::options::global::GlobalOptions;
-use keyhole_client::seal::SealPurpose;
 use keyhole_domain::ClusterId;
 use keyhole_proto::v1;
 use keyhole_terminal::console::Console;
 use keyhole_terminal::failure::Failure;
 use keyhole_terminal::value::{prompt_secret, protect_process};
-use keyhole_wire::seal::{Aad, Protocol, ReceiverKeyPair, SealInfo};
+use keyhole_wire::seal::{Aad, InputPurpose, Protocol, ReceiverKeyPair, SealInfo};
 use keyhole_wire::unlock_key::UNLOCK_KEY_LEN;
 use tokio::time::Instant;
 use zeroize::Zeroizing;
@@ -74,7 +73,7 @@ impl ClusterUnlockArgs {
         }
         let key = prompt_secret(console, "unlock key", MAX_KEY_INPUT_BYTES)?;
         let recipient = manager.seal_recipient().await?;
-        let key = recipient.seal(SealPurpose::Unlock, "unlock key", &key)?;
+        let key = recipient.seal(InputPurpose::Unlock, "unlock key", &key)?;
         manager.api.unlock(v1::UnlockRequest { key: Some(key) }).await?;
         console.while_waiting("the manager to become ready", wait_until_serving(global)).await
     }

@@ -4,7 +4,6 @@ use clap::Args;
 use keyhole_client::manager::{ManagerClient, object_request};
 use keyhole_client::options::global::GlobalOptions;
 use keyhole_client::options::labels::{self, Label};
-use keyhole_client::seal::SealPurpose;
 use keyhole_client::secrets::{AppliedSecret, SecretChange, apply_sealed, result_lines, seal};
 use keyhole_domain::min_level;
 use keyhole_proto::v1;
@@ -12,6 +11,7 @@ use keyhole_terminal::console::Console;
 use keyhole_terminal::failure::Failure;
 use keyhole_terminal::prompt::send_confirmed;
 use keyhole_terminal::value::{self, ValueOptions};
+use keyhole_wire::seal::InputPurpose;
 use tonic::Code;
 
 use super::canary::CanaryOptions;
@@ -91,7 +91,7 @@ impl SecretApplyArgs {
         let request = v1::ApplySecretsRequest {
             labels,
             trial: self.canary.request(&mut manager).await?,
-            items: seal(&manager.seal_recipient().await?, SealPurpose::Apply, values)?,
+            items: seal(&manager.seal_recipient().await?, InputPurpose::Apply, values)?,
             expires_at,
             force: self.force,
             dry_run: self.dry_run,
@@ -151,7 +151,7 @@ async fn generate_if_missing(
     let name = request.name.clone();
     let mut label_add = request.labels.clone();
     request.value = Some(manager.seal_recipient().await?.seal(
-        SealPurpose::Create,
+        InputPurpose::Create,
         &name,
         &value::generate()?,
     )?);

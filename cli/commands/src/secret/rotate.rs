@@ -3,13 +3,13 @@
 use clap::Args;
 use keyhole_client::manager::{ManagerClient, object_request};
 use keyhole_client::options::global::GlobalOptions;
-use keyhole_client::seal::SealPurpose;
 use keyhole_client::secrets;
 use keyhole_proto::v1;
 use keyhole_terminal::console::Console;
 use keyhole_terminal::failure::Failure;
 use keyhole_terminal::prompt::send_confirmed;
 use keyhole_terminal::value::{self, ValueOptions};
+use keyhole_wire::seal::InputPurpose;
 
 use super::canary::CanaryOptions;
 use super::delivery::WaitOptions;
@@ -80,7 +80,7 @@ impl SecretRotateArgs {
             reject_if_rotator_managed(&mut manager, &self.what[0]).await?;
         }
         let trial = self.canary.request(&mut manager).await?;
-        let items = secrets::seal(&manager.seal_recipient().await?, SealPurpose::Rotate, values)?;
+        let items = secrets::seal(&manager.seal_recipient().await?, InputPurpose::Rotate, values)?;
         let explain_refusal = secrets::refusal_for(&items);
         let request = v1::RotateSecretsRequest {
             items,

@@ -7,13 +7,13 @@ use keyhole_client::bundle::CredentialBundle;
 use keyhole_client::contexts::Context;
 use keyhole_client::manager::{ManagerClient, object_request, renew_certificate};
 use keyhole_client::options::global::GlobalOptions;
-use keyhole_client::seal::SealPurpose;
 use keyhole_domain::SecretName;
 use keyhole_proto::v1;
 use keyhole_proto::v1::rotate_at_source_request::{Deliver, Step};
 use keyhole_rotator::contract::{NewCredential, RunNumber};
 use keyhole_rotator::work::{ManagerError, Managers};
 use keyhole_terminal::failure::Failure;
+use keyhole_wire::seal::InputPurpose;
 use tokio::sync::Mutex;
 use tokio::time::{Instant, sleep, timeout};
 use tonic::{Code, Status};
@@ -218,7 +218,7 @@ impl Managers for RotatorClient {
             let unavailable = |failure: Failure| Status::unavailable(failure.to_string());
             let recipient = manager.seal_recipient().await.map_err(unavailable)?;
             let value = recipient
-                .seal(SealPurpose::Rotate, secret.as_str(), &credential.value)
+                .seal(InputPurpose::Rotate, secret.as_str(), &credential.value)
                 .map_err(unavailable)?;
             let step = Deliver {
                 run: run.to_string(),

@@ -1,7 +1,6 @@
 //! The rotator's commands for sections that sync from an external store.
 
 use keyhole_client::manager::ManagerClient;
-use keyhole_client::seal::SealPurpose;
 use keyhole_client::secrets::{item_values, seal};
 use keyhole_domain::SectionName;
 use keyhole_proto::v1;
@@ -14,6 +13,7 @@ use keyhole_rotator::stores::walk::NamedItem;
 use keyhole_rotator::work::ManagerError;
 use keyhole_terminal::console::Console;
 use keyhole_terminal::failure::Failure;
+use keyhole_wire::seal::InputPurpose;
 use tokio::sync::watch;
 use tonic::{Code, Status};
 
@@ -39,8 +39,8 @@ impl StoreManagers for RotatorClient {
             let recipient = manager.seal_recipient().await.map_err(unavailable)?;
             let mut writes = writes.to_vec();
             for (write, item) in writes.iter_mut().zip(items) {
-                write.fields =
-                    seal(&recipient, SealPurpose::Apply, item_values(item)).map_err(unavailable)?;
+                write.fields = seal(&recipient, InputPurpose::Apply, item_values(item))
+                    .map_err(unavailable)?;
             }
             match send(manager, Step::WriteAll(WriteAll { items: writes })).await {
                 Err(status) if status.code() == Code::Aborted => Ok(None),

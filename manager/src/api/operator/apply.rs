@@ -11,6 +11,7 @@ use keyhole_domain::{ImportedVersions, Labels, SecretId, SecretName, ValueKey, V
 use keyhole_proto::v1;
 use keyhole_state::plan::apply::{ApplyAction, ExistingSecret, find_existing, labels_with_import};
 use keyhole_state::{Command, Rejection, RotateItem};
+use keyhole_wire::seal::InputPurpose;
 use tonic::Status;
 
 use super::origins::record_import;
@@ -25,7 +26,7 @@ use crate::authz::{Authorized, act};
 use crate::codec::revision_out;
 use crate::labels;
 use crate::manager::Manager;
-use crate::seal::{InputPurpose, OpaqueValue};
+use crate::seal::OpaqueValue;
 use crate::status::{invalid, rejected};
 use crate::values::{EmptyValue, input_opener, is_stored_as, open_sent, stored_value};
 

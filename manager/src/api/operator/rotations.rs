@@ -15,6 +15,7 @@ use keyhole_state::{
     Command, Credential, CredentialStatus, LookupIntent, RotateItem, Rotation, ScopedState, Secret,
     SourceStep, State,
 };
+use keyhole_wire::seal::InputPurpose;
 use tonic::Status;
 
 use super::credential_users::usage;
@@ -27,7 +28,6 @@ use crate::authz::{Authorized, AuthorizedOperator, act};
 use crate::clock;
 use crate::manager::{AppliedCommand, Manager, entropy};
 use crate::rollouts::sanitize;
-use crate::seal::InputPurpose;
 use crate::status::{invalid, rejected};
 use crate::values::{input_opener, open_sent};
 

@@ -13,6 +13,7 @@ use keyhole_state::plan::labels::edit_labels;
 use keyhole_state::plan::leaks;
 use keyhole_state::plan::secret_removal::{explain_rejection, next_previous_spec};
 use keyhole_state::{Command, LookupIntent, Rejection, Revocation, ScopedState, Secret, State};
+use keyhole_wire::seal::InputPurpose;
 use tonic::Status;
 
 use super::replies::secret_changed;
@@ -26,7 +27,6 @@ use crate::codec::revision_out;
 use crate::labels;
 use crate::manager::{CommandRefusal, LIST_PAGE_SIZE, MAX_PROPOSE_ATTEMPTS, Manager};
 use crate::rollouts::sanitize;
-use crate::seal::InputPurpose;
 use crate::status::{invalid, rejected};
 use crate::values::{EmptyValue, input_opener, open_sent, stored_value};
 

@@ -12,6 +12,7 @@ use keyhole_state::plan::results::{PendingResult, TemplateInput};
 use keyhole_state::{
     Command, LookupIntent, NewTemplate, Rejection, ScopedState, Secret, State, Template,
 };
+use keyhole_wire::seal::InputPurpose;
 use tonic::Status;
 
 use super::replies::applied_items;
@@ -20,7 +21,7 @@ use super::{results, to_status};
 use crate::authz::{Authorized, AuthorizedOperator, act};
 use crate::codec::revision_out;
 use crate::manager::{Manager, entropy};
-use crate::seal::{InputPurpose, OpaqueTemplate, OpaqueValue};
+use crate::seal::{OpaqueTemplate, OpaqueValue};
 use crate::status::{internal, invalid, rejected};
 use crate::values::{
     EmptyValue, input_opener, open_sent, open_stored, run_blocking, seal_for_log, sealing_key,

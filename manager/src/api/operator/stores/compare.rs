@@ -5,12 +5,13 @@ use keyhole_proto::v1;
 use keyhole_proto::v1::follow_store_request::Write;
 use keyhole_state::plan::store_sync::known_fields;
 use keyhole_state::{ItemSync, NewField, StoreItem};
+use keyhole_wire::seal::InputPurpose;
 
 use super::{By, Reply, authorize_section};
 use crate::api::operator::to_status;
 use crate::api::operator::write::NewVersions;
 use crate::manager::{Manager, entropy};
-use crate::seal::{InputPurpose, OpaqueValue};
+use crate::seal::OpaqueValue;
 use crate::status::invalid;
 use crate::values::{EmptyValue, input_opener, is_stored_as, open_sent};
 
