@@ -13,7 +13,7 @@ use keyhole_node_fs::cluster::agent::failover::{self, Failover, OPEN_TIMEOUT, SW
 use keyhole_tests::fake_node::{AssignmentStream, AssignmentUpdate, FakeNode, StreamPosition};
 use keyhole_tests::operator::Operator;
 use keyhole_tests::{Cluster, wait};
-use keyhole_wire::tls::Timeouts;
+use keyhole_wire::tls::{ConnectError, Timeouts};
 use tokio::time::{sleep, sleep_until, timeout};
 
 /// Machines are not all installed at once. Nothing limits their later calls.
@@ -33,6 +33,7 @@ pub(crate) struct NodeStatus {
     pub(crate) version: u64,
     pub(crate) files: usize,
     lost_streams: usize,
+    failed_calls: usize,
     last_error: Option<String>,
 }
 
@@ -95,6 +96,11 @@ impl Crowd {
     /// How often a working stream has ended without a successor.
     pub(crate) fn lost_streams(&self) -> usize {
         self.0.iter().map(|status| status.lock().unwrap().lost_streams).sum()
+    }
+
+    /// How often a node without a stream has called a manager in vain, although that was running.
+    pub(crate) fn failed_calls(&self) -> usize {
+        self.0.iter().map(|status| status.lock().unwrap().failed_calls).sum()
     }
 }
 
@@ -177,6 +183,8 @@ impl NodeStatus {
         let was_connected = self.connected_at.take().is_some();
         self.is_home = false;
         self.lost_streams += usize::from(was_connected);
+        let is_stopped = matches!(error.downcast_ref(), Some(ConnectError::Refused { .. }));
+        self.failed_calls += usize::from(!was_connected && !is_stopped);
         self.last_error = Some(error.to_string());
         was_connected
     }

@@ -7,8 +7,10 @@ use std::thread::sleep;
 use std::time::{Duration, Instant};
 
 use keyhole_proto::v1;
+use keyhole_tests::fake_node::FakeNode;
 use keyhole_tests::operator::Operator;
 use keyhole_tests::{Cluster, plain_command, run};
+use keyhole_wire::tls::Timeouts;
 use rustix::process::{Resource, Rlimit, Signal, getpid, getrlimit, setrlimit};
 use tokio::runtime::Runtime;
 
@@ -17,6 +19,7 @@ use crate::figure::{Aim, Figure, median, quantile};
 use crate::resources::{cpu_time, memory, timed};
 
 const NODES: usize = 10_000;
+const BARE_CONNECTIONS: u32 = 1_000;
 const VALUE: [u8; 1024] = [b'k'; 1024];
 const IDLE_INTERVAL: Duration = Duration::from_secs(10);
 /// The revocation begins this long after a manager's death, when its nodes are calling the others.
@@ -38,6 +41,7 @@ struct Sample {
     manager_time: f64,
     node_time: f64,
     lost_streams: usize,
+    failed_calls: usize,
 }
 
 #[derive(Clone, Copy, PartialEq)]
@@ -60,6 +64,7 @@ pub(crate) fn measure() -> Vec<Figure> {
 
     let mut fleet = Fleet::new(nodes);
     vec![
+        fleet.connect_only(),
         fleet.start_nodes(),
         fleet.idle(),
         fleet.rotate(),
@@ -87,6 +92,24 @@ impl Fleet {
         let login = first.ok(["operator", "create", "bench", "--role", "admin", "--out", "-"]);
         fleet.run_remotely(&["context", "create", "bench", "--from", "-"], &login);
         fleet
+    }
+
+    /// The least that a join or a reconnection can cost.
+    fn connect_only(&mut self) -> Figure {
+        let first = &self.managers[0];
+        let address = first.address();
+        let node = self.runtime.block_on(FakeNode::join(address, &first.node_token(), "bare"));
+        let node = node.expect("it joins");
+        let start = self.sample();
+        self.runtime.block_on(async {
+            for _ in 0..BARE_CONNECTIONS {
+                node.dial(&address.to_string(), Timeouts::default()).await.expect("it serves");
+            }
+        });
+        let seconds = self.sample().manager_time - start.manager_time;
+        self.managers[0].ok(["node", "rm", "--force", node.id()]);
+        let name = "a connection without a request costs the managers";
+        self.figure(name, seconds * 1e3 / f64::from(BARE_CONNECTIONS), "ms")
     }
 
     fn start_nodes(&mut self) -> Figure {
@@ -218,6 +241,7 @@ impl Fleet {
             manager_time: self.manager_pids().map(cpu_time).sum::<f64>() / 1e3,
             node_time: cpu_time(getpid().as_raw_pid()) / 1e3,
             lost_streams: self.crowd.lost_streams(),
+            failed_calls: self.crowd.failed_calls(),
         }
     }
 
@@ -227,6 +251,7 @@ impl Fleet {
             .with("managers' CPU s", end.manager_time - start.manager_time)
             .with("nodes' CPU s", end.node_time - start.node_time)
             .with("lost streams", (end.lost_streams - start.lost_streams) as f64)
+            .with("failed calls", (end.failed_calls - start.failed_calls) as f64)
     }
 
     fn figure(&self, name: &str, value: f64, unit: &'static str) -> Figure {
