@@ -38,6 +38,9 @@ use rustls::crypto::{CryptoProvider, aws_lc_rs};
 pub use keyhole_domain::CERTIFICATE_GRACE_PERIOD;
 
 const ALPN: &[u8] = b"h2";
+/// Managers and operators offer this protocol too, so that their handshakes need not wait for those of
+/// nodes. It is never chosen. Anybody can offer it, and gains only that.
+const URGENT_ALPN: &[u8] = b"keyhole-urgent";
 const EXPORTER_LABEL: &[u8] = b"EXPORTER-keyhole-v1";
 
 /// The server name that clients ask for. Only certificates of managers contain this name.

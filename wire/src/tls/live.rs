@@ -18,7 +18,7 @@ use rustls::{ClientConfig, RootCertStore, ServerConfig, version};
 
 use super::trust::{TlsError, root_store};
 use super::verify::{DangerUnverified, GraceVerifier};
-use super::{ALPN, Identity, PeerIdentity, provider};
+use super::{ALPN, Identity, PeerIdentity, Role, URGENT_ALPN, provider};
 
 /// A process's current TLS configuration, shared by all clones. Each new connection uses the latest
 /// certificate and root CAs.
@@ -188,11 +188,15 @@ fn client_config(
     let builder = ClientConfig::builder_with_provider(provider())
         .with_protocol_versions(&[&version::TLS13])?
         .with_webpki_verifier(verifier);
-    Ok(with_client_defaults(match identity {
+    let mut config = with_client_defaults(match identity {
         Some(identity) => builder
             .with_client_cert_resolver(Arc::new(SingleCertAndKey::from(identity.certified()))),
         None => builder.with_no_client_auth(),
-    }))
+    });
+    if identity.is_some_and(|identity| identity.subject().role != Role::Node) {
+        config.alpn_protocols.push(URGENT_ALPN.to_vec());
+    }
+    Ok(config)
 }
 
 /// A configuration that accepts every server; see [`DangerUnverified`].

@@ -13,22 +13,23 @@ use std::sync::Arc;
 use std::task::{Context, Poll};
 use std::time::Duration;
 
+use futures::FutureExt;
 use rustls::ServerConnection;
 use rustls::pki_types::UnixTime;
 use tokio::io::{AsyncRead, AsyncWrite, AsyncWriteExt, ReadBuf};
 use tokio::net::{TcpListener, TcpStream};
-use tokio::sync::mpsc;
-use tokio::task::AbortHandle;
+use tokio::sync::{Mutex, mpsc};
+use tokio::task::{AbortHandle, yield_now};
 use tokio::time::{sleep, timeout};
-use tokio_rustls::TlsAcceptor;
-use tokio_rustls::server::TlsStream;
+use tokio_rustls::LazyConfigAcceptor;
+use tokio_rustls::server::{StartHandshake, TlsStream};
 use tokio_stream::Stream;
 use tokio_stream::wrappers::ReceiverStream;
 use tonic::transport::server::Connected;
 use tracing::{debug, warn};
 
 use super::connections::{PresentedCertificate, Registration};
-use super::{Connections, EXPORTER_LABEL, LiveTls, PeerIdentity, unix_now};
+use super::{Connections, EXPORTER_LABEL, LiveTls, PeerIdentity, URGENT_ALPN, unix_now};
 
 /// How long to wait after a failed `accept`, for example because no file descriptor is free.
 /// Without a pause, the loop would use a whole CPU.
@@ -49,7 +50,8 @@ impl Default for ServerLimits {
     fn default() -> Self {
         Self {
             handshake_timeout: Duration::from_secs(10),
-            max_handshakes: 256,
+            // With fewer, a crowd of nodes cancels handshakes whose keys are already computed.
+            max_handshakes: 1024,
             max_unauthenticated: 256,
         }
     }
@@ -64,7 +66,7 @@ pub fn incoming(
     connections: Connections,
 ) -> impl Stream<Item = io::Result<TlsConn>> + Send + Unpin + 'static {
     let (sender, receiver) = mpsc::channel(16);
-    let acceptor = Acceptor { live, limits, connections, sender };
+    let acceptor = Acceptor { live, limits, connections, sender, turn: Arc::default() };
     tokio::spawn(acceptor.run(listener));
     ReceiverStream::new(receiver)
 }
@@ -75,6 +77,8 @@ struct Acceptor {
     limits: ServerLimits,
     connections: Connections,
     sender: mpsc::Sender<io::Result<TlsConn>>,
+    /// Held by the next handshake that is not urgent. The lock is fair.
+    turn: Arc<Mutex<()>>,
 }
 
 impl Acceptor {
@@ -124,9 +128,21 @@ impl Acceptor {
 
     async fn handshake(&self, stream: TcpStream, addr: SocketAddr) -> io::Result<TlsConn> {
         stream.set_nodelay(true)?;
+        let mut hello = LazyConfigAcceptor::new(Default::default(), stream);
+        let start = match (&mut hello).await {
+            Ok(start) => start,
+            Err(error) => {
+                if let Some(stream) = hello.take_io() {
+                    drain_until_closed(stream).await;
+                }
+                return Err(error);
+            }
+        };
+        self.wait_for_turn(&start).await?;
+
         let (config, verifier) =
             self.live.server_config_and_verifier().map_err(io::Error::other)?;
-        let accepted = TlsAcceptor::from(config).accept(stream).into_fallible().await;
+        let accepted = start.into_stream(config).into_fallible().await;
         let stream = match accepted {
             Ok(stream) => stream,
             Err((error, stream)) => {
@@ -151,6 +167,21 @@ impl Acceptor {
             return Err(closed_error());
         }
         Ok(TlsConn { stream: Box::new(stream), info, registration })
+    }
+
+    /// Begins the handshakes of nodes one at a time, and lets all other work go first. In a crowd, Raft
+    /// and the half-finished handshakes would otherwise wait for thousands of key agreements.
+    async fn wait_for_turn(&self, start: &StartHandshake<TcpStream>) -> io::Result<()> {
+        if start.client_hello().alpn().into_iter().flatten().any(|name| name == URGENT_ALPN) {
+            return Ok(());
+        }
+        let _turn = self.turn.lock().await;
+        // The caller may have given up by now.
+        if let Some(Ok(0) | Err(_)) = start.io.peek(&mut [0]).now_or_never() {
+            return Err(io::ErrorKind::UnexpectedEof.into());
+        }
+        yield_now().await;
+        Ok(())
     }
 }
 

@@ -412,6 +412,29 @@ async fn idle_clients_cannot_block_others() {
 }
 
 #[tokio::test]
+async fn managers_and_operators_overtake_a_crowd_of_nodes() {
+    const NODES: usize = 60;
+    let ca = TestCa::new();
+    let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
+    let addr = listener.local_addr().unwrap();
+    let server = live(&ca, Role::Manager, ID);
+    let accepted = incoming(listener, server, ServerLimits::default(), Connections::new());
+    let roles = [Role::Node; NODES].into_iter().chain([Role::Manager, Role::Operator]);
+    let _clients = Vec::from_iter(roles.map(|role| {
+        let connector = TlsConnector::from(live(&ca, role, OTHER_ID).client_config());
+        tokio::spawn(async move {
+            let tcp = TcpStream::connect(addr).await.unwrap();
+            connector.connect(ServerName::try_from("manager").unwrap(), tcp).await.unwrap()
+        })
+    }));
+
+    let role =
+        |conn: std::io::Result<TlsConn>| conn.unwrap().info().identity.as_ref().unwrap().role;
+    let order: Vec<Role> = accepted.map(role).take(NODES + 2).collect().await;
+    assert!(order[NODES / 2..].iter().all(|role| *role == Role::Node), "{order:?}");
+}
+
+#[tokio::test]
 async fn non_manager_endpoints_give_specific_errors() {
     let ca = TestCa::new();
     let node = live(&ca, Role::Node, OTHER_ID);
