@@ -11,6 +11,7 @@ mod audit_query;
 pub mod authz;
 mod background;
 pub mod ca;
+mod catch_up_batch;
 mod clock;
 pub mod key_file;
 pub mod kubernetes;

@@ -26,6 +26,7 @@ use crate::audit::AuditLog;
 use crate::authz::{
     Action, AuthorizationGate, Authorized, AuthorizedCaller, AuthorizedOperator, OwnWork, act,
 };
+use crate::catch_up_batch::CatchUpBatch;
 use crate::kubernetes::KubernetesApi;
 use crate::node_poller::NodePoller;
 use crate::oidc::{Issuers, LoginLimiter};
@@ -95,6 +96,7 @@ pub struct Manager {
     pub(crate) retry_lock: tokio::sync::Mutex<()>,
     gate: AuthorizationGate,
     replica: RaftHandle,
+    reconnecting: CatchUpBatch,
     work_due: watch::Sender<()>,
     /// The status of database maintenance, as reported to peers. Empty when idle.
     store_work: Mutex<String>,
@@ -160,6 +162,7 @@ impl Manager {
             audit,
             tls,
             connections: Connections::new(),
+            reconnecting: CatchUpBatch::default(),
             work_due: watch::Sender::default(),
             store_work: Mutex::default(),
             partitioned: AtomicBool::new(false),
@@ -299,6 +302,17 @@ impl Manager {
         f: impl FnOnce(&State) -> R,
     ) -> Result<R, Status> {
         self.replica.read_latest(f).await.map_err(|error| unavailable(&error))
+    }
+
+    /// As [`Self::catch_up`], together with the other nodes that reconnect now.
+    pub(crate) async fn catch_up_in_batch(
+        &self,
+        _by: &Authorized<act::Assignments>,
+    ) -> Result<(), Status> {
+        let replica = self.replica.clone();
+        let own = async move { replica.catch_up().await };
+        let caught_up = self.reconnecting.join(self.sessions.cluster_size(), own).await;
+        caught_up.map_err(|error| unavailable(&error))
     }
 
     /// As [`Self::authorize`], but first waits until this manager has every change that was

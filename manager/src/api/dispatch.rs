@@ -223,7 +223,11 @@ async fn is_in_sync(
             && last.incarnation == state.revision().incarnation
             && !state.needs_sync(by.subject().id(), live)
     };
-    Ok(manager.view(by, is_same) && manager.view_latest(by, is_same).await?)
+    if !manager.view(by, is_same) {
+        return Ok(false);
+    }
+    manager.catch_up_in_batch(by).await?;
+    Ok(manager.view(by, is_same))
 }
 
 fn refuse_old_key(manager: &Manager, by: &Authorized<act::Assignments>) -> Result<(), Status> {
