@@ -48,7 +48,7 @@ impl ClusterSize {
     #[must_use]
     pub fn is_outdated_by(self, actual: Self) -> bool {
         self.is_large() != actual.is_large()
-            || (self.is_large() && self.nodes.abs_diff(actual.nodes) > self.nodes / 4)
+            || (self.is_large() && self.nodes.abs_diff(actual.nodes) > self.nodes.min(actual.nodes))
     }
 }
 
@@ -75,6 +75,6 @@ mod tests {
             }
             assert_eq!(announced.is_large(), nodes > 100);
         }
-        assert!((30..45).contains(&announcements), "{announcements}");
+        assert!((12..16).contains(&announcements), "{announcements}");
     }
 }
