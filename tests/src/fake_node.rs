@@ -31,6 +31,7 @@ pub struct FakeNode {
     cluster: ClusterId,
     id: String,
     address: String,
+    cluster_size: ClusterSize,
 }
 
 /// A connection and its TLS exporter secret.
@@ -72,7 +73,13 @@ impl FakeNode {
         let issued = CaClient::new(channel).join(request).await?.into_inner();
         let identity = Identity::new(to_vecs(issued.chain), key)?;
         let live = LiveTls::new(Some(identity), to_vecs(issued.roots))?;
-        Ok(Self { live, cluster: issued.cluster.parse()?, id: issued.id, address })
+        let cluster_size = ClusterSize { nodes: issued.cluster_size };
+        Ok(Self { live, cluster: issued.cluster.parse()?, id: issued.id, address, cluster_size })
+    }
+
+    /// What the manager has said at the join.
+    pub fn cluster_size(&self) -> ClusterSize {
+        self.cluster_size
     }
 
     pub fn id(&self) -> &str {
@@ -181,7 +188,7 @@ pub struct AssignmentUpdate {
 }
 
 /// What a node takes from one stream to the next.
-#[derive(Debug, Clone)]
+#[derive(Debug, Clone, Default)]
 pub struct StreamPosition {
     /// The ids of the node's tasks.
     live: Vec<String>,
@@ -206,6 +213,12 @@ pub struct AssignmentStream {
 impl AssignmentStream {
     pub fn position(&self) -> StreamPosition {
         self.position.clone()
+    }
+
+    /// Claims a new task. Its files come with a later change.
+    pub async fn claim(&mut self, service: &str) -> Result<()> {
+        self.position.live.push(claim(&mut self.api, service).await?);
+        Ok(())
     }
 
     /// Reports that the node shows the last change.

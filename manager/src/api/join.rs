@@ -476,6 +476,7 @@ fn issue_certificate(
             managers: members.map(|member| member.address.clone()).collect(),
             member: 0,
             warning: None,
+            cluster_size: manager.sessions.cluster_size().nodes,
         })
     })
 }

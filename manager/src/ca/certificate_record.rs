@@ -30,6 +30,7 @@ pub(crate) fn to_secret(identity: &Identity, roots: &[Vec<u8>]) -> Result<Secret
         roots: roots.iter().map(|der| der.clone().into()).collect(),
         managers: Vec::new(),
         join: Vec::new(),
+        cluster_size: 0,
         // The record needs no checksum, because the store authenticates its rows.
         sha256: bytes::Bytes::new(),
     };

@@ -305,6 +305,7 @@ pub fn agent(
     let (confirmed_head, confirmed_head_rx) = watch::channel(ChainHead::default());
     let unknown_services = UnknownServices::default();
     let seen = updater.revision();
+    let failover = Failover::new(membership.cluster_size);
     // The tasks of the previous worker count as claimed. But a claim may have been lost when that
     // worker exited. Then the task is missing in the next assignment, and the agent claims the task
     // again.
@@ -321,7 +322,7 @@ pub fn agent(
         hostname,
         run,
         suspected: false,
-        failover: Failover::default(),
+        failover,
         task_calls,
         audit_head: audit.head(),
         reads: audit.reads(),

@@ -15,6 +15,7 @@ use std::time::{Duration, Instant};
 use keyhole_domain::{ClusterId, NodeId};
 use keyhole_proto::v1;
 use keyhole_proto::v1::ca_client::CaClient;
+use keyhole_wire::cluster_size::ClusterSize;
 use keyhole_wire::tls::certificate::{CertificateError, key_and_csr};
 use keyhole_wire::tls::{
     ConnectError, Identity, IdentityError, LiveTls, Role, TlsError, connect, connect_unverified,
@@ -130,6 +131,9 @@ pub struct Membership {
     pub managers: Vec<String>,
     /// The addresses that the operator gave. They may lead to managers that are not in `managers`.
     pub join: Vec<String>,
+    /// As of the last join or renewal. Without it, a node of a large cluster would open its first
+    /// connection with the wrong timeouts, and would have to replace it.
+    pub cluster_size: ClusterSize,
     /// The file with this identity.
     file: PathBuf,
 }
@@ -142,8 +146,8 @@ impl Membership {
         let (node, cluster) = subject(&stored.identity)?;
         let tls = LiveTls::new(Some(stored.identity), stored.roots)?;
         let file = store.path().to_owned();
-        let StoredIdentity { managers, join, .. } = stored;
-        Ok(Some(Self { node, cluster, tls, managers, join, file }))
+        let StoredIdentity { managers, join, cluster_size, .. } = stored;
+        Ok(Some(Self { node, cluster, tls, managers, join, cluster_size, file }))
     }
 
     /// Returns an error if the node's certificate expired too long ago to be renewed. The clock of
@@ -215,13 +219,14 @@ impl Membership {
             .map_err(|status| refused(addr, &status))?
             .into_inner();
         let warning = reply.warning.clone();
-        let issued = IssuedCertificate::new(addr, reply, key, vec![root])?;
-        let (node, cluster) = subject(&issued.identity)?;
+        let IssuedCertificate { identity, roots, managers, cluster_size } =
+            IssuedCertificate::new(addr, reply, key, vec![root])?;
+        let (node, cluster) = subject(&identity)?;
         let join = vec![addr.to_owned()];
-        store.save(&issued.identity, &issued.roots, &issued.managers, &join)?;
-        let tls = LiveTls::new(Some(issued.identity), issued.roots)?;
+        store.save(&identity, &roots, &managers, &join, cluster_size)?;
+        let tls = LiveTls::new(Some(identity), roots)?;
         let file = store.path().to_owned();
-        let membership = Self { node, cluster, tls, managers: issued.managers, join, file };
+        let membership = Self { node, cluster, tls, managers, join, cluster_size, file };
         Ok(Joined { membership, warning })
     }
 }
@@ -231,6 +236,7 @@ struct IssuedCertificate {
     identity: Identity,
     roots: Vec<Vec<u8>>,
     managers: Vec<String>,
+    cluster_size: ClusterSize,
 }
 
 impl IssuedCertificate {
@@ -260,7 +266,8 @@ impl IssuedCertificate {
         }
         let offered: Vec<Vec<u8>> = reply.roots.iter().map(|der| der.to_vec()).collect();
         let roots = if offered.is_empty() { roots } else { offered };
-        Ok(Self { identity, roots, managers: reply.managers })
+        let cluster_size = ClusterSize { nodes: reply.cluster_size };
+        Ok(Self { identity, roots, managers: reply.managers, cluster_size })
     }
 }
 

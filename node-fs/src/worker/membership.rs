@@ -143,7 +143,7 @@ mod tests {
         silent.set_nonblocking(true).unwrap();
         let managers = [silent.local_addr().unwrap().to_string()];
         let stored = store.load().unwrap().unwrap();
-        store.save(&stored.identity, &stored.roots, &managers, &[]).unwrap();
+        store.save(&stored.identity, &stored.roots, &managers, &[], stored.cluster_size).unwrap();
 
         let config = NodeConfig { join: managers.to_vec(), ..NodeConfig::default() };
         let membership = stored_membership(&config, &store).unwrap().unwrap();

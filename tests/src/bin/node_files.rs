@@ -24,7 +24,13 @@ fn main() -> Result<()> {
     let input = IdentityStore::open(&dir)?.load()?.context("an identity")?;
     let store = IdentityStore::open(&data)?;
     for managers in ["first:1", "second:2"] {
-        store.save(&input.identity, &input.roots, &[managers.to_owned()], &[])?;
+        store.save(
+            &input.identity,
+            &input.roots,
+            &[managers.to_owned()],
+            &[],
+            input.cluster_size,
+        )?;
         acknowledge()?;
     }
     let root = CgroupRoot::find()?;

@@ -225,3 +225,34 @@ fn a_manager_without_a_quorum_disconnects_its_nodes_and_tasks_keep_reading() {
     managers[0].ok_with(["secret", "rotate", "--wait", "pw", "-"], b"w");
     assert_eq!(task.text(node.path("pw")).as_deref(), Ok("w"));
 }
+
+/// A connection cannot change its timeouts, so a node has to know the cluster's size before it connects.
+#[test]
+#[ignore = "needs root"]
+fn a_node_of_a_large_cluster_connects_once_at_each_start() {
+    // With a single manager, the timeouts are long at any size.
+    let managers = Cluster::start_many(2);
+    let cluster = &managers[0];
+    cluster.ok_with(["secret", "create", "pw", "-"], b"v");
+    cluster.ok(["service", "create", "web", "--secret", "pw"]);
+    let token = cluster.node_token();
+    let joins = (0..101).map(async |number| {
+        FakeNode::join(cluster.address(), &token, &format!("other-{number}")).await.unwrap()
+    });
+    tokio::runtime::Runtime::new().unwrap().block_on(async {
+        for join in joins {
+            join.await;
+        }
+    });
+
+    let mut node = cluster.node();
+    let task = node.task("web");
+    for value in ["after the join", "after a restart"] {
+        cluster.ok_with(["secret", "rotate", "--wait", "pw", "-"], value.as_bytes());
+        assert_eq!(task.text(node.path("pw")).as_deref(), Ok(value));
+        let log = node.supervisor().log();
+        assert_eq!(log.matches("stream of assignments open").count(), 1, "{log}");
+        node.stop(Signal::TERM);
+        node.resume();
+    }
+}

@@ -119,7 +119,7 @@ fn a_bit_flip_in_a_node_identity_is_detected() {
     std::fs::copy(golden("node.identity"), store.path()).unwrap();
     std::fs::set_permissions(store.path(), Permissions::from_mode(0o600)).unwrap();
     let first = store.load().unwrap().unwrap();
-    store.save(&first.identity, &first.roots, &first.managers, &[]).unwrap();
+    store.save(&first.identity, &first.roots, &first.managers, &[], first.cluster_size).unwrap();
     let bytes = std::fs::read(store.path()).unwrap();
     let mut refused = 0;
     for at in 0..bytes.len() {

@@ -75,18 +75,16 @@ pub struct Failover {
     next_switch: Instant,
 }
 
-impl Default for Failover {
-    fn default() -> Self {
+impl Failover {
+    pub fn new(cluster_size: ClusterSize) -> Self {
         Self {
-            cluster_size: ClusterSize::default(),
+            cluster_size,
             silence: BTreeMap::new(),
             backoff: Backoff::default(),
             next_switch: Instant::now(),
         }
     }
-}
 
-impl Failover {
     /// A connection cannot change its timeouts, so other ones make a switch due at once.
     pub fn set_cluster_size(&mut self, size: ClusterSize) {
         if size.is_large() != self.cluster_size.is_large() {
@@ -225,7 +223,7 @@ mod tests {
 
     #[test]
     fn a_node_fails_over_within_a_second_unless_earlier_streams_were_short() {
-        let mut failover = Failover::default();
+        let mut failover = Failover::new(ClusterSize::default());
         let timeouts = failover.timeouts("a:1", 3);
         assert!(
             timeouts.keepalive_interval + timeouts.keepalive_timeout <= Duration::from_millis(800)
@@ -256,7 +254,7 @@ mod tests {
     #[test]
     fn a_node_replaces_its_stream_when_the_cluster_becomes_large_or_small() {
         let known = ["a:1", "b:1", "c:1"].map(str::to_owned);
-        let mut failover = Failover::default();
+        let mut failover = Failover::new(ClusterSize::default());
         failover.schedule_switch();
         for (nodes, switches, leaves_after) in
             [(100, false, 800), (101, true, 4_800), (10_000, false, 4_800), (100, true, 800)]
@@ -274,7 +272,7 @@ mod tests {
 
     #[test]
     fn a_node_of_a_large_cluster_pings_three_managers_hardly_more_often_than_one() {
-        let mut failover = Failover::default();
+        let mut failover = Failover::new(ClusterSize::default());
         failover.set_cluster_size(ClusterSize { nodes: 400 });
         let [one, three] = [1, 3].map(|managers| failover.timeouts("a:1", managers));
         assert!(three.keepalive_interval >= one.keepalive_interval * 4 / 5, "{three:?}");
@@ -282,7 +280,7 @@ mod tests {
 
     #[test]
     fn ten_thousand_nodes_do_not_call_at_once() {
-        let mut failover = Failover::default();
+        let mut failover = Failover::new(ClusterSize::default());
         assert!(failover.retry_delay(true) <= Duration::from_millis(100));
         failover.set_cluster_size(ClusterSize { nodes: 10_000 });
         let mut calls_by_second = [0; 6];
@@ -295,7 +293,7 @@ mod tests {
     #[test]
     fn nodes_return_to_a_manager_at_a_rate_that_it_can_admit() {
         for (nodes, within_seconds) in [(100, 20), (10_000, 70)] {
-            let mut failover = Failover::default();
+            let mut failover = Failover::new(ClusterSize::default());
             failover.set_cluster_size(ClusterSize { nodes });
             let mut calls_by_second = BTreeMap::new();
             for _ in 0..nodes / 3 {
@@ -310,7 +308,7 @@ mod tests {
 
     #[test]
     fn each_manager_has_its_own_silence_limit() {
-        let mut failover = Failover::default();
+        let mut failover = Failover::new(ClusterSize::default());
         failover.on_stream_closed("a:1", Duration::from_secs(3));
         assert_eq!(failover.timeouts("b:1", 3).keepalive_timeout, QUICK_SILENCE_TIMEOUT);
         failover.on_stream_closed("b:1", Duration::from_secs(3));

@@ -115,7 +115,7 @@ impl CertificateRenewal {
         let managers: Vec<String> = addrs.into_iter().filter(|addr| !join.contains(addr)).collect();
         let Some(identity) = self.membership.tls.identity() else { return };
         let roots = self.membership.tls.roots();
-        match self.store.save(&identity, &roots, &managers, join) {
+        match self.store.save(&identity, &roots, &managers, join, self.membership.cluster_size) {
             Ok(()) => self.membership.managers = managers,
             Err(error) => tracing::warn!(%error, "cannot save the managers' addresses"),
         }
@@ -177,7 +177,7 @@ fn adopt(
         return Err(JoinError::NotOurs { addr: addr.to_owned(), found: format!("node {found}") });
     }
     let managers = if issued.managers.is_empty() { &membership.managers } else { &issued.managers };
-    store.save(&issued.identity, &issued.roots, managers, &membership.join)?;
+    store.save(&issued.identity, &issued.roots, managers, &membership.join, issued.cluster_size)?;
     let not_after = issued.identity.subject().not_after;
     membership.tls.set_roots(issued.roots)?;
     membership.tls.set_identity(issued.identity)?;

@@ -7,6 +7,7 @@ use std::path::{Path, PathBuf};
 
 use keyhole_proto::v1;
 use keyhole_secmem::{LockError, SecretBytes, memzero};
+use keyhole_wire::cluster_size::ClusterSize;
 use keyhole_wire::tls::{Identity, IdentityError};
 use prost::Message;
 use sha2::{Digest, Sha256};
@@ -50,6 +51,7 @@ pub struct StoredIdentity {
     pub managers: Vec<String>,
     /// The addresses that the operator gave.
     pub join: Vec<String>,
+    pub cluster_size: ClusterSize,
 }
 
 /// The identity file.
@@ -119,7 +121,14 @@ impl IdentityStore {
         let identity = Identity::new(chain, key)
             .map_err(|error: IdentityError| self.damaged(error.to_string()))?;
         let roots = stored.roots.iter().map(|der| der.to_vec()).collect();
-        Ok(StoredIdentity { identity, roots, managers: stored.managers, join: stored.join })
+        let cluster_size = ClusterSize { nodes: stored.cluster_size };
+        Ok(StoredIdentity {
+            identity,
+            roots,
+            managers: stored.managers,
+            join: stored.join,
+            cluster_size,
+        })
     }
 
     /// Stores an identity in place of the previous identity.
@@ -129,6 +138,7 @@ impl IdentityStore {
         roots: &[Vec<u8>],
         managers: &[String],
         join: &[String],
+        cluster_size: ClusterSize,
     ) -> Result<(), StoreError> {
         let mut stored = v1::NodeIdentity {
             format: FORMAT,
@@ -138,6 +148,7 @@ impl IdentityStore {
             managers: managers.to_vec(),
             sha256: bytes::Bytes::new(),
             join: join.to_vec(),
+            cluster_size: cluster_size.nodes,
         };
         stored.sha256 = digest(stored.clone());
         let bytes = Zeroizing::new(stored.encode_to_vec());
@@ -157,6 +168,7 @@ impl IdentityStore {
 fn digest(mut stored: v1::NodeIdentity) -> bytes::Bytes {
     stored.sha256.clear();
     stored.join.clear();
+    stored.cluster_size = 0;
     let fields = Zeroizing::new(stored.encode_to_vec());
     Sha256::digest(&*fields).to_vec().into()
 }

@@ -11,7 +11,6 @@ use anyhow::Result;
 use futures::{StreamExt, stream};
 use keyhole_node_fs::cluster::agent::failover::{self, Failover, OPEN_TIMEOUT, SWITCH_TIMEOUT};
 use keyhole_tests::fake_node::{AssignmentStream, AssignmentUpdate, FakeNode, StreamPosition};
-use keyhole_tests::operator::Operator;
 use keyhole_tests::{Cluster, wait};
 use keyhole_wire::tls::{ConnectError, Timeouts};
 use tokio::time::{sleep, sleep_until, timeout};
@@ -59,26 +58,29 @@ impl Crowd {
     pub(crate) async fn start(managers: &[Cluster], nodes: usize) -> Self {
         let first = &managers[0];
         let token = first.node_token();
-        let operator = Operator::connect(first.socket()).await.expect("it serves");
         let addresses =
             Vec::from_iter(managers.iter().map(|manager| manager.address().to_string()));
         let starts = stream::iter(0..nodes).map(async |number| {
             let hostname = format!("load-{number}");
             let member =
                 FakeNode::join(first.address(), &token, &hostname).await.expect("it joins");
-            let (stream, _) = member.open(&["web"], operator.manager()).await.expect("a task");
             let managers =
                 failover::addresses(&member.id().parse().expect("an id"), &addresses, &[]);
             let status = Arc::default();
-            let node = SimulatedNode {
+            let mut node = SimulatedNode {
+                failover: Failover::new(member.cluster_size()),
                 member,
                 current: managers[0].clone(),
                 managers,
-                failover: Failover::default(),
-                position: stream.position(),
+                position: StreamPosition::default(),
                 status: Arc::clone(&status),
             };
-            tokio::spawn(node.run());
+            let link = match node.start_task().await {
+                Ok(link) => link,
+                // On a busy machine, the short timeouts of a small cluster may run out.
+                Err(_) => node.start_task().await.expect("a stream and a task"),
+            };
+            tokio::spawn(node.run(link));
             status
         });
         Self(starts.buffer_unordered(CONCURRENT_JOINS).collect().await)
@@ -105,10 +107,11 @@ impl Crowd {
 }
 
 impl SimulatedNode {
-    async fn run(mut self) {
+    async fn run(mut self, first: Link) {
+        let mut first = Some(first);
         loop {
             let started = Instant::now();
-            let Err(error) = self.run_session().await;
+            let Err(error) = self.run_session(first.take()).await;
             self.failover.on_stream_closed(&self.current, started.elapsed());
             let was_served = self.status.lock().unwrap().record_disconnect(&error);
             let next = failover::next(&self.managers, Some(&self.current));
@@ -117,9 +120,23 @@ impl SimulatedNode {
         }
     }
 
-    async fn run_session(&mut self) -> Result<Infallible> {
+    async fn start_task(&mut self) -> Result<Link> {
+        let mut link = self.connect().await?;
+        link.stream.claim("web").await?;
+        self.position = link.stream.position();
+        Ok(link)
+    }
+
+    async fn connect(&mut self) -> Result<Link> {
         self.failover.schedule_switch();
-        let mut link = self.open(self.current.clone(), OPEN_TIMEOUT).await?;
+        self.open(self.current.clone(), OPEN_TIMEOUT).await
+    }
+
+    async fn run_session(&mut self, open: Option<Link>) -> Result<Infallible> {
+        let mut link = match open {
+            Some(link) => link,
+            None => self.connect().await?,
+        };
         loop {
             tokio::select! {
                 update = link.stream.next() => self.apply(&mut link.stream, update?).await?,
