@@ -80,7 +80,7 @@ pub(crate) fn key(bytes: &[u8]) {
     }
     if let Ok(key) = parse_unlock_key(bytes) {
         let shown = unlock_key_text(&key).expect("there is memory");
-        assert_eq!(shown.as_slice(), bytes.trim_ascii());
+        assert_eq!(shown.as_slice(), keyhole_domain::strip_bom(bytes).trim_ascii());
     }
 }
 
