@@ -38,6 +38,7 @@ const FORMAT: u64 = 3;
 const HEADER_LEN: usize = 88;
 /// The header never moves.
 const HEADER: Extent = Extent { offset: 0, length: HEADER_LEN as u64 };
+const MAX_CHECK_ATTEMPTS: usize = 1_000;
 
 /// Why the state could not be saved or loaded.
 #[derive(Debug, thiserror::Error)]
@@ -309,8 +310,23 @@ impl StateMemory {
 }
 
 /// Whether this version can read a saved state. Changes nothing.
+///
+/// The running worker may commit a new state meanwhile, and clear the one that is being read. So a
+/// failure counts only if the header is still the same.
 pub fn check(file: &File, key: MappedKey) -> Result<(), StateError> {
-    load(file, &StateSeal::new(key)).map(|_state| ())
+    let seal = StateSeal::new(key);
+    let header = || {
+        let mut bytes = [0; HEADER_LEN];
+        file.read_exact_at(&mut bytes, HEADER.offset).ok().map(|()| bytes)
+    };
+    for _ in 1..MAX_CHECK_ATTEMPTS {
+        let before = header();
+        let loaded = load(file, &seal);
+        if loaded.is_ok() || header() == before {
+            return loaded.map(drop);
+        }
+    }
+    load(file, &seal).map(drop)
 }
 
 /// Loads the state, with its number and all extents that it uses.

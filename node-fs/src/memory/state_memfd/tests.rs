@@ -336,6 +336,24 @@ fn a_state_of_another_format_is_reported_and_replaced() {
     assert_eq!(load(&file, &run), Some(state.whole()));
 }
 
+/// A reload checks the new program while the old worker still runs.
+#[test]
+fn a_check_succeeds_while_the_worker_saves() {
+    let file = memory();
+    let run = key();
+    let (mut memory, _) = open(&file, &run);
+    let states = [state(3), state(6)];
+    states[0].save(&mut memory);
+    std::thread::scope(|scope| {
+        let worker = scope.spawn(|| {
+            states.iter().cycle().take(500).for_each(|state| state.save(&mut memory));
+        });
+        while !worker.is_finished() {
+            check(&file, run.map().unwrap()).unwrap();
+        }
+    });
+}
+
 #[test]
 fn the_memory_does_not_grow_with_the_number_of_changes() {
     let file = memory();
