@@ -249,10 +249,9 @@ impl NodeSessions {
 
     /// Wakes all streams if their nodes have to learn this number of nodes.
     pub fn set_cluster_size(&self, nodes: usize) {
-        let actual = ClusterSize { nodes: u32::try_from(nodes).unwrap_or(u32::MAX) };
         let mut table = self.table();
-        if table.cluster_size.is_outdated_by(actual) {
-            table.cluster_size = actual;
+        if let Some(next) = table.cluster_size.next_announcement(ClusterSize::new(nodes)) {
+            table.cluster_size = next;
             table.sessions.values().for_each(|session| session.wake.notify_one());
         }
     }

@@ -21,6 +21,11 @@ pub struct ClusterSize {
 
 impl ClusterSize {
     #[must_use]
+    pub fn new(nodes: usize) -> Self {
+        Self { nodes: u32::try_from(nodes).unwrap_or(u32::MAX) }
+    }
+
+    #[must_use]
     pub fn is_large(self) -> bool {
         self.nodes > MAX_SMALL_CLUSTER
     }
@@ -32,9 +37,14 @@ impl ClusterSize {
     }
 
     /// How much later than in a small cluster a node may call another manager, if its own is silent.
+    /// `self` is the actual size. The node's manager may have announced twice as many nodes.
     #[must_use]
     pub fn extra_failover_delay(self) -> Duration {
-        2 * self.min_ping_interval() + self.reconnect_spread()
+        if !self.is_large() {
+            return Duration::ZERO;
+        }
+        let announced = Self { nodes: self.nodes.saturating_mul(2) };
+        2 * announced.min_ping_interval() + announced.reconnect_spread()
     }
 
     /// The time over which nodes spread their calls after they have lost a manager.
@@ -43,12 +53,17 @@ impl ClusterSize {
         (RECONNECT_INTERVAL * self.nodes.saturating_sub(MAX_SMALL_CLUSTER)).min(MAX_RECONNECT_DELAY)
     }
 
-    /// Whether nodes that know this size have to learn `actual`. That costs a message to each, so a
-    /// machine that comes or goes is usually no reason.
+    /// What nodes that know this size have to learn instead, if the cluster has `actual` nodes.
+    ///
+    /// That costs a message to each, so the number leaves room to grow and to shrink. It is never too
+    /// low, because the nodes would then reconnect faster than the managers can admit them.
     #[must_use]
-    pub fn is_outdated_by(self, actual: Self) -> bool {
-        self.is_large() != actual.is_large()
-            || (self.is_large() && self.nodes.abs_diff(actual.nodes) > self.nodes.min(actual.nodes))
+    pub fn next_announcement(self, actual: Self) -> Option<Self> {
+        if !actual.is_large() {
+            return self.is_large().then_some(actual);
+        }
+        let is_outdated = self.nodes < actual.nodes || self.nodes / 2 >= actual.nodes;
+        is_outdated.then(|| Self { nodes: actual.nodes.saturating_add(actual.nodes / 2) })
     }
 }
 
@@ -69,12 +84,15 @@ mod tests {
         let mut announcements = 0;
         for nodes in (0..10_000).chain((0..10_000).rev()) {
             let actual = ClusterSize { nodes };
-            if announced.is_outdated_by(actual) {
-                announced = actual;
+            if let Some(next) = announced.next_announcement(actual) {
+                announced = next;
                 announcements += 1;
             }
             assert_eq!(announced.is_large(), nodes > 100);
+            assert!(nodes <= 100 || announced.nodes >= nodes, "{announced:?} of {actual:?}");
+            let delay = 2 * announced.min_ping_interval() + announced.reconnect_spread();
+            assert!(delay <= actual.extra_failover_delay(), "{announced:?} of {actual:?}");
         }
-        assert!((12..16).contains(&announcements), "{announcements}");
+        assert!((20..32).contains(&announcements), "{announcements}");
     }
 }

@@ -11,6 +11,7 @@ use keyhole_domain::{NodeId, Revision};
 use keyhole_evidence::{Change, awaited_nodes};
 use keyhole_proto::v1;
 use keyhole_state::{LookupIntent, ScopedState, State};
+use keyhole_wire::cluster_size::ClusterSize;
 use tokio::sync::mpsc;
 use tokio::time::{Instant, sleep_until};
 use tokio_stream::wrappers::ReceiverStream;
@@ -90,8 +91,8 @@ async fn stream_progress(
     let mut total = pending.len();
     let mut remote =
         RemoteDelivery::watch(manager, revision, pending.iter().map(|(node, _)| *node));
-    let reconnect_deadline =
-        Instant::now() + RECONNECT_TIMEOUT + manager.sessions.cluster_size().extra_failover_delay();
+    let size = manager.view(by, |state| ClusterSize::new(state.nodes().len()));
+    let reconnect_deadline = Instant::now() + RECONNECT_TIMEOUT + size.extra_failover_delay();
     let mut next_report = Instant::now();
     let mut last_report = None;
     loop {
