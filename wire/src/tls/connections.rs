@@ -4,7 +4,7 @@
 //! Invariant: a connection is in the list before its first request can arrive. It stays in the list
 //! until the connection is dropped.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::fmt;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -27,6 +27,8 @@ struct Registry {
     next_key: u64,
     /// The connections by number, so the oldest is first.
     live: BTreeMap<u64, Entry>,
+    /// The numbers of those that have no client certificate, and were not closed to make room.
+    unauthenticated: BTreeSet<u64>,
 }
 
 #[derive(Clone)]
@@ -98,19 +100,16 @@ impl Connections {
     ) -> Registration {
         let signal = Arc::new(CloseSignal::default());
         let mut registry = self.lock();
-        if peer.is_none() {
-            let is_open_unauthenticated = |entry: &&Entry| {
-                entry.peer.is_none() && !entry.signal.closed.load(Ordering::Acquire)
-            };
-            if registry.live.values().filter(is_open_unauthenticated).count()
-                >= max_unauthenticated.max(1)
-                && let Some(oldest) = registry.live.values().find(is_open_unauthenticated)
-            {
-                oldest.signal.close();
-            }
-        }
         let key = registry.next_key;
         registry.next_key += 1;
+        if peer.is_none() {
+            if registry.unauthenticated.len() >= max_unauthenticated.max(1)
+                && let Some(oldest) = registry.unauthenticated.pop_first()
+            {
+                registry.live[&oldest].signal.close();
+            }
+            registry.unauthenticated.insert(key);
+        }
         registry.live.insert(key, Entry { peer, signal: Arc::clone(&signal) });
         Registration { connections: self.clone(), key, signal }
     }
@@ -185,6 +184,8 @@ impl Registration {
 
 impl Drop for Registration {
     fn drop(&mut self) {
-        self.connections.lock().live.remove(&self.key);
+        let mut registry = self.connections.lock();
+        registry.live.remove(&self.key);
+        registry.unauthenticated.remove(&self.key);
     }
 }
