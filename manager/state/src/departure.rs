@@ -127,7 +127,7 @@ impl State {
         node.served.retain(|service| self.services.contains_key(service));
         node.cached.retain(|service, _| self.services.contains_key(service));
         let mut revocations = std::mem::take(&mut node.revocations);
-        self.nodes.insert(id, node);
+        self.insert_node(node);
 
         for revocation in &mut revocations {
             revocation

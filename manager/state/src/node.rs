@@ -178,7 +178,13 @@ impl State {
 
     /// The nodes with this host name, in any case.
     pub fn namesakes(&self, hostname: &str) -> impl Iterator<Item = &Node> {
-        self.nodes.values().filter(move |node| node.hostname.eq_ignore_ascii_case(hostname))
+        let ids = self.node_names.get(&hostname.to_ascii_lowercase());
+        ids.into_iter().flatten().filter_map(|id| self.nodes.get(id))
+    }
+
+    pub(crate) fn insert_node(&mut self, node: Node) {
+        self.node_names.entry(node.hostname.to_ascii_lowercase()).or_default().insert(node.id);
+        self.nodes.insert(node.id, node);
     }
 
     /// Adds a joining node. In Kubernetes, this removes the previous node of the same name.
@@ -217,7 +223,7 @@ impl State {
             Some(previous) => self.remove_node(previous)?,
             None => CommandEffects::rows([], Outcome::Done),
         };
-        self.nodes.insert(id, node);
+        self.insert_node(node);
         effects.rows.insert(RowKey::Node(id));
         Ok(CommandEffects { outcome: Outcome::Node(id), ..effects })
     }
@@ -228,8 +234,7 @@ impl State {
         if !joining.is_in_kubernetes() {
             return None;
         }
-        self.nodes
-            .values()
+        self.namesakes(&joining.hostname)
             .find(|node| node.is_in_kubernetes() && node.hostname == joining.hostname)
             .map(|node| node.id)
     }
@@ -362,8 +367,12 @@ impl State {
     }
 
     pub(crate) fn remove_node(&mut self, id: NodeId) -> Result<CommandEffects, Rejection> {
-        if self.nodes.remove(&id).is_none() {
-            return Err(not_found(id));
+        let name =
+            self.nodes.remove(&id).ok_or_else(|| not_found(id))?.hostname.to_ascii_lowercase();
+        let namesakes = self.node_names.entry(name.clone()).or_default();
+        namesakes.remove(&id);
+        if namesakes.is_empty() {
+            self.node_names.remove(&name);
         }
         let mut effects = CommandEffects::rows([RowKey::Node(id)], Outcome::Node(id));
         effects.nodes.insert(id);

@@ -35,6 +35,8 @@ pub struct State {
     pub(crate) service_names: BTreeMap<ServiceName, ServiceId>,
     pub(crate) tasks: TaskTable,
     pub(crate) nodes: BTreeMap<NodeId, Node>,
+    /// The ids of `nodes` by host name, in lower case. No set is empty.
+    pub(crate) node_names: BTreeMap<String, BTreeSet<NodeId>>,
     pub(crate) expired_nodes: BTreeMap<NodeId, ExpiredNode>,
     pub(crate) operators: BTreeMap<NodeId, Operator>,
     pub(crate) rotations: BTreeMap<SecretId, Rotation>,
@@ -181,9 +183,7 @@ impl State {
                 }
                 Row::Service(service) => services.push(service),
                 Row::Task(task) => tasks.push(task),
-                Row::Node(node) => {
-                    state.nodes.insert(node.id, node);
-                }
+                Row::Node(node) => state.insert_node(node),
                 Row::ExpiredNode(record) => {
                     state.expired_nodes.insert(record.node.id, record);
                 }

@@ -122,6 +122,15 @@ fn a_kubernetes_node_replaces_only_a_kubernetes_node_with_the_same_name() {
 }
 
 #[test]
+fn nodes_are_found_by_their_name_in_any_case_until_they_are_replaced() {
+    let mut cluster = cluster();
+    join(&mut cluster, 2, "ONE").unwrap();
+    join(&mut cluster, 3, "one").unwrap();
+    let found = Vec::from_iter(cluster.state.namesakes("One").map(|node| node.id));
+    assert_eq!(found, [2, 3].map(|n| NodeId::from_entropy(id(n))));
+}
+
+#[test]
 fn pods_and_their_machines_need_level_2() {
     let mut cluster = Cluster::new();
     cluster.run(Command::RaiseLevel { level: 1, members: [1].into() }).unwrap();
