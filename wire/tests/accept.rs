@@ -61,7 +61,7 @@ async fn running_out_of_descriptors_does_not_end_the_stream() {
     let tls = manager();
     let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
     let addr = listener.local_addr().unwrap();
-    let mut accepted = incoming(listener, tls.clone(), ServerLimits::default(), Connections::new());
+    let mut accepted = incoming(listener, tls.clone(), ServerLimits::default, Connections::new());
 
     let limit = getrlimit(Resource::Nofile);
     setrlimit(Resource::Nofile, Rlimit { current: Some(64), ..limit }).unwrap();

@@ -138,8 +138,11 @@ impl GrpcServices {
     ) -> Result<(), Error> {
         let manager = &self.manager;
         let connections = manager.connections.clone();
-        let accepted =
-            incoming(listener, manager.tls.clone(), ServerLimits::default(), connections);
+        let limits = {
+            let manager = Arc::clone(manager);
+            move || ServerLimits::for_cluster(manager.sessions.cluster_size())
+        };
+        let accepted = incoming(listener, manager.tls.clone(), limits, connections);
         let dispatch = DispatchServer::new(self.dispatch.clone());
         let peer = PeerServer::new(self.peer.clone())
             .max_decoding_message_size(MAX_MESSAGE_BYTES)

@@ -1,11 +1,14 @@
 //! When a node's manager is killed, silent or without a quorum, the node connects to another
 //! manager. Its tasks can read their files continuously (guarantees G17 and G20).
 
+use std::io::{ErrorKind, Read};
+use std::net::TcpStream;
 use std::time::{Duration, Instant};
 
 use keyhole_tests::fake_node::FakeNode;
 use keyhole_tests::{Cluster, wait};
-use rustix::process::Signal;
+use keyhole_wire::tls::connect_unverified;
+use rustix::process::{Resource, Rlimit, Signal, getrlimit, setrlimit};
 
 /// The only manager that still runs was offline when the node joined and got its task. It knows
 /// neither the node nor the task, but must not make the node hide the task's files.
@@ -226,15 +229,8 @@ fn a_manager_without_a_quorum_disconnects_its_nodes_and_tasks_keep_reading() {
     assert_eq!(task.text(node.path("pw")).as_deref(), Ok("w"));
 }
 
-/// A connection cannot change its timeouts, so a node has to know the cluster's size before it connects.
-#[test]
-#[ignore = "needs root"]
-fn a_node_of_a_large_cluster_connects_once_at_each_start() {
-    // With a single manager, the timeouts are long at any size.
-    let managers = Cluster::start_many(2);
-    let cluster = &managers[0];
-    cluster.ok_with(["secret", "create", "pw", "-"], b"v");
-    cluster.ok(["service", "create", "web", "--secret", "pw"]);
+/// Adds 101 nodes, which stay offline.
+fn make_large(cluster: &Cluster) {
     let token = cluster.node_token();
     let joins = (0..101).map(async |number| {
         FakeNode::join(cluster.address(), &token, &format!("other-{number}")).await.unwrap()
@@ -244,6 +240,18 @@ fn a_node_of_a_large_cluster_connects_once_at_each_start() {
             join.await;
         }
     });
+}
+
+/// A connection cannot change its timeouts, so a node has to know the cluster's size before it connects.
+#[test]
+#[ignore = "needs root"]
+fn a_node_of_a_large_cluster_connects_once_at_each_start() {
+    // With a single manager, the timeouts are long at any size.
+    let managers = Cluster::start_many(2);
+    let cluster = &managers[0];
+    cluster.ok_with(["secret", "create", "pw", "-"], b"v");
+    cluster.ok(["service", "create", "web", "--secret", "pw"]);
+    make_large(cluster);
 
     let mut node = cluster.node();
     let task = node.task("web");
@@ -255,4 +263,27 @@ fn a_node_of_a_large_cluster_connects_once_at_each_start() {
         node.stop(Signal::TERM);
         node.resume();
     }
+}
+
+#[test]
+#[ignore = "needs root"]
+fn a_large_cluster_has_room_for_a_handshake_of_each_node() {
+    let limit = getrlimit(Resource::Nofile);
+    setrlimit(Resource::Nofile, Rlimit { current: limit.maximum, ..limit }).unwrap();
+    let cluster = Cluster::start();
+    make_large(&cluster);
+    let connect = |count| {
+        let silent = Vec::from_iter((0..count).map(|_| TcpStream::connect(cluster.address())));
+        // The manager accepts in order, so it has them all when it answers a later caller.
+        let address = cluster.address().to_string();
+        tokio::runtime::Runtime::new().unwrap().block_on(connect_unverified(&address)).unwrap();
+        silent
+    };
+
+    let within_limit = connect(1_100);
+    let mut oldest = within_limit[0].as_ref().unwrap();
+    oldest.set_nonblocking(true).unwrap();
+    assert_eq!(oldest.read(&mut [0]).unwrap_err().kind(), ErrorKind::WouldBlock);
+    let _beyond_limit = connect(200);
+    assert_eq!(oldest.read(&mut [0]).unwrap(), 0);
 }

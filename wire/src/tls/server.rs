@@ -30,6 +30,7 @@ use tracing::{debug, warn};
 
 use super::connections::{PresentedCertificate, Registration};
 use super::{Connections, EXPORTER_LABEL, LiveTls, PeerIdentity, URGENT_ALPN, unix_now};
+use crate::cluster_size::ClusterSize;
 
 /// How long to wait after a failed `accept`, for example because no file descriptor is free.
 /// Without a pause, the loop would use a whole CPU.
@@ -46,35 +47,47 @@ pub struct ServerLimits {
     pub max_unauthenticated: usize,
 }
 
-impl Default for ServerLimits {
-    fn default() -> Self {
+impl ServerLimits {
+    /// The limits for a manager of a cluster of this size.
+    #[must_use]
+    pub fn for_cluster(size: ClusterSize) -> Self {
         Self {
             handshake_timeout: Duration::from_secs(10),
-            // With fewer, a crowd of nodes cancels handshakes whose keys are already computed.
-            max_handshakes: 1024,
+            // All nodes may call at once, and a cancelled handshake is only repeated.
+            max_handshakes: (size.nodes as usize).saturating_add(1024),
             max_unauthenticated: 256,
         }
     }
 }
 
+impl Default for ServerLimits {
+    fn default() -> Self {
+        Self::for_cluster(ClusterSize::default())
+    }
+}
+
 /// Accepts connections on `listener`. Each handshake uses the latest certificate and root CAs of
-/// `live`. The accepted connections are registered in `connections`.
+/// `live`, and the current result of `limits`. The accepted connections are registered in `connections`.
 pub fn incoming(
     listener: TcpListener,
     live: LiveTls,
-    limits: ServerLimits,
+    limits: impl Fn() -> ServerLimits + Send + 'static,
     connections: Connections,
 ) -> impl Stream<Item = io::Result<TlsConn>> + Send + Unpin + 'static {
     let (sender, receiver) = mpsc::channel(16);
-    let acceptor = Acceptor { live, limits, connections, sender, turn: Arc::default() };
-    tokio::spawn(acceptor.run(listener));
+    let acceptor = Acceptor { live, connections, sender: sender.clone(), turn: Arc::default() };
+    tokio::spawn(async move {
+        tokio::select! {
+            () = sender.closed() => {}
+            () = acceptor.accept_loop(listener, limits) => {}
+        }
+    });
     ReceiverStream::new(receiver)
 }
 
 #[derive(Clone)]
 struct Acceptor {
     live: LiveTls,
-    limits: ServerLimits,
     connections: Connections,
     sender: mpsc::Sender<io::Result<TlsConn>>,
     /// Held by the next handshake that is not urgent. The lock is fair.
@@ -82,29 +95,22 @@ struct Acceptor {
 }
 
 impl Acceptor {
-    /// Accepts connections until the stream's receiver is dropped.
-    async fn run(self, listener: TcpListener) {
-        let sender = self.sender.clone();
-        tokio::select! {
-            () = sender.closed() => {}
-            () = self.accept_loop(listener) => {}
-        }
-    }
-
-    async fn accept_loop(self, listener: TcpListener) {
+    async fn accept_loop(self, listener: TcpListener, current_limits: impl Fn() -> ServerLimits) {
         let mut handshakes: VecDeque<AbortHandle> = VecDeque::new();
         loop {
             match listener.accept().await {
                 Ok((stream, addr)) => {
+                    let limits = current_limits();
                     handshakes.retain(|handshake| !handshake.is_finished());
                     // Callers that connect and then send nothing must not lock others out, so
                     // cancel the oldest handshake.
-                    if handshakes.len() >= self.limits.max_handshakes.max(1)
+                    if handshakes.len() >= limits.max_handshakes.max(1)
                         && let Some(oldest) = handshakes.pop_front()
                     {
                         oldest.abort();
                     }
-                    let handshake = tokio::spawn(self.clone().handle_connection(stream, addr));
+                    let handshake =
+                        tokio::spawn(self.clone().handle_connection(stream, addr, limits));
                     handshakes.push_back(handshake.abort_handle());
                 }
                 Err(error) => {
@@ -115,8 +121,8 @@ impl Acceptor {
         }
     }
 
-    async fn handle_connection(self, stream: TcpStream, addr: SocketAddr) {
-        match timeout(self.limits.handshake_timeout, self.handshake(stream, addr)).await {
+    async fn handle_connection(self, stream: TcpStream, addr: SocketAddr, limits: ServerLimits) {
+        match timeout(limits.handshake_timeout, self.handshake(stream, addr, limits)).await {
             // The send fails if the server has stopped. This does not matter.
             Ok(Ok(conn)) => {
                 let _ = self.sender.send(Ok(conn)).await;
@@ -126,7 +132,12 @@ impl Acceptor {
         }
     }
 
-    async fn handshake(&self, stream: TcpStream, addr: SocketAddr) -> io::Result<TlsConn> {
+    async fn handshake(
+        &self,
+        stream: TcpStream,
+        addr: SocketAddr,
+        limits: ServerLimits,
+    ) -> io::Result<TlsConn> {
         stream.set_nodelay(true)?;
         let mut hello = LazyConfigAcceptor::new(Default::default(), stream);
         let start = match (&mut hello).await {
@@ -154,8 +165,7 @@ impl Acceptor {
         let (_, session) = stream.get_ref();
         let info = PeerInfo::from_connection(session, addr)?;
         let presented = info.presented(session);
-        let registration =
-            self.connections.register(presented.clone(), self.limits.max_unauthenticated);
+        let registration = self.connections.register(presented.clone(), limits.max_unauthenticated);
 
         // The trusted CAs may have changed during the handshake. After such a change all open
         // connections are checked, but this connection was not among them yet, so check it here.

@@ -56,7 +56,7 @@ async fn the_connection_is_tls_1_3_with_hybrid_key_exchange_and_http_2() {
     let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
     let addr = listener.local_addr().unwrap();
     let server = live(&ca, Role::Manager, ID);
-    let mut accepted = incoming(listener, server, ServerLimits::default(), Connections::new());
+    let mut accepted = incoming(listener, server, ServerLimits::default, Connections::new());
     let tcp = TcpStream::connect(addr).await.unwrap();
     let config = live(&ca, Role::Node, OTHER_ID).client_config();
     let name = ServerName::try_from("manager").unwrap();
@@ -418,7 +418,7 @@ async fn managers_and_operators_overtake_a_crowd_of_nodes() {
     let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
     let addr = listener.local_addr().unwrap();
     let server = live(&ca, Role::Manager, ID);
-    let accepted = incoming(listener, server, ServerLimits::default(), Connections::new());
+    let accepted = incoming(listener, server, ServerLimits::default, Connections::new());
     let roles = [Role::Node; NODES].into_iter().chain([Role::Manager, Role::Operator]);
     let _clients = Vec::from_iter(roles.map(|role| {
         let connector = TlsConnector::from(live(&ca, role, OTHER_ID).client_config());

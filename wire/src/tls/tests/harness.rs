@@ -109,7 +109,7 @@ impl Server {
         let addr = listener.local_addr().unwrap().to_string();
         let connections = Connections::new();
         let hung = Arc::new(Notify::new());
-        let accepted = incoming(listener, live, limits, connections.clone());
+        let accepted = incoming(listener, live, move || limits, connections.clone());
         let echo = Echo { hung: Arc::clone(&hung) };
         let task = tokio::spawn(async move {
             TonicServer::builder().add_service(echo).serve_with_incoming(accepted).await.unwrap();
