@@ -11,7 +11,10 @@ use keyhole_tests::fake_node::FakeNode;
 use keyhole_tests::operator::Operator;
 use keyhole_tests::{Cluster, plain_command, run};
 use keyhole_wire::tls::Timeouts;
-use rustix::process::{Resource, Rlimit, Signal, getpid, getrlimit, setrlimit};
+use rustix::process::{
+    Resource, Rlimit, Signal, getpid, getpriority_process, getrlimit, setpriority_process,
+    setrlimit,
+};
 use tokio::runtime::Runtime;
 
 use crate::crowd::Crowd;
@@ -19,6 +22,9 @@ use crate::figure::{Aim, Figure, median, quantile};
 use crate::resources::{cpu_time, memory, timed};
 
 const NODES: usize = 10_000;
+/// A real node has a processor to itself. If all simulated ones call at once, and have no priority
+/// over the managers, they wait seconds for each other, and give up on answers that have long arrived.
+const RESTART_NICENESS: i32 = 8;
 const BARE_CONNECTIONS: u32 = 1_000;
 const VALUE: [u8; 1024] = [b'k'; 1024];
 const IDLE_INTERVAL: Duration = Duration::from_secs(10);
@@ -208,7 +214,11 @@ impl Fleet {
             manager.stop(Signal::KILL);
         }
         let stopped = Instant::now();
+        // The managers inherit the priority of this thread.
+        let own = getpriority_process(None).expect("this thread exists");
+        setpriority_process(None, own + RESTART_NICENESS).expect("anybody may lower it");
         self.managers.iter_mut().for_each(Cluster::resume);
+        setpriority_process(None, own).expect("root may raise it");
         self.crowd.wait_until("new streams", |node| node.connected_at > Some(stopped));
         self.figure_since(&start, "all are back after a restart of all managers")
     }
