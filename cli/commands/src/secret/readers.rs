@@ -174,18 +174,23 @@ pub(super) fn users(secret: &v1::SecretDelivery) -> Vec<String> {
     users
 }
 
+/// Whether a grant of the service pins this version. A fallback does not count.
+pub(crate) fn is_pinned(secret: &v1::SecretDelivery, service: &str, version: u64) -> bool {
+    let mut pins = secret.idle.iter().filter(|pin| pin.reason() == idle_holder::Reason::Pin);
+    pins.any(|pin| pin.service == service && pin.version == version)
+}
+
 /// Those of the [`users`] whose only old version is that of a pin. No wait can change that.
 pub(super) fn pinned_users(secret: &v1::SecretDelivery) -> Vec<String> {
-    let is_pinned = |file: &v1::TaskDelivery| {
-        let mut pins = secret.idle.iter().filter(|pin| pin.reason() == idle_holder::Reason::Pin);
+    let stays_pinned = |file: &v1::TaskDelivery| {
         file.connected
             && file.version == file.entitled
-            && pins.any(|pin| (&pin.service, pin.version) == (&file.service, file.version))
+            && is_pinned(secret, &file.service, file.version)
     };
     let pinned = by_task(secret).into_iter().filter_map(|files| {
         let mut blocking = files.iter().filter(|file| uses_old(file) != Verdict::No).peekable();
         let first = *blocking.peek()?;
-        (blocking.all(|file| is_pinned(file)) && describe_old_processes(&files).is_none())
+        (blocking.all(|file| stays_pinned(file)) && describe_old_processes(&files).is_none())
             .then(|| blocking_reason(first, secret.current))
     });
     pinned.collect()

@@ -72,6 +72,7 @@ pub(super) fn frame(route: &Route, query: &Query) -> Markup {
                 a.skip href="#main" { "Skip to the content" }
                 header {
                     a.brand href="/" { img src="/icon.svg" alt="" width="20" height="20"; "Keyhole" }
+                    span.label title="To change something, copy its command to a terminal." { "read-only" }
                     nav aria-label="Pages" {
                         (tab("/", "Overview", *route == Route::Overview))
                         @for kind in ObjectKind::ALL {

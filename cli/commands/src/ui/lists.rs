@@ -19,7 +19,7 @@ use super::context::PageContext;
 use super::problems::{affected, concerning, has_kind, problem_badge};
 use super::rollouts::service_health;
 use super::route::{ObjectKind, Query};
-use super::secret::delivery_badge;
+use super::secret::{FallenBack, delivery_badge};
 use super::tasks::secret_names;
 use crate::status::severity;
 
@@ -148,9 +148,11 @@ async fn secret_table(
     let may_be_granted = |secret: &v1::SecretInfo| is_limited || !secret.services.is_empty();
     let granted = secrets.iter().filter(|secret| may_be_granted(secret));
     let deliveries = ctx.deliveries(granted.map(|secret| secret.id.clone()).collect()).await?;
+    let fallbacks = problems.iter().filter(|problem| has_kind(problem, ProblemKind::Fallback));
+    let fallen_back: FallenBack = fallbacks.map(|problem| problem.name.as_str()).collect();
     let mut states: BTreeMap<_, _> = deliveries
         .into_iter()
-        .map(|delivery| (delivery.id.clone(), delivery_badge(delivery)))
+        .map(|delivery| (delivery.id.clone(), delivery_badge(delivery, &fallen_back)))
         .collect();
 
     let mut rows = Vec::new();

@@ -60,6 +60,8 @@ fn object_kind(problem: &v1::Problem) -> Option<ObjectKind> {
         (
             Kind::NoFiles
             | Kind::TasksFailing
+            | Kind::Fallback
+            | Kind::LateOpen
             | Kind::JobFailed
             | Kind::Restart
             | Kind::Rollout
@@ -119,6 +121,7 @@ fn object_path(problem: &v1::Problem) -> Option<String> {
         ProblemKind::Sync => {
             Some(Query::default().link("/secrets", "q", problem.name.trim_end_matches('*')))
         }
+        ProblemKind::SameName => Some(Query::default().link("/nodes", "q", &problem.name)),
         _ if problem.name.is_empty() => None,
         _ => Some(object_kind(problem)?.path(&problem.name)),
     }

@@ -91,13 +91,15 @@ pub(super) fn rollout_section(rollouts: &[v1::RolloutInfo]) -> Markup {
 }
 
 fn item(phase: &Badge, rollout: &v1::RolloutInfo) -> Markup {
+    // The top of the page explains a fallback, unless the service is outside the viewer's scope.
+    let is_explained = rollout.has_fallen_back && !rollout.service.is_empty();
     html! {
         li {
             div { (keyed(&rollout.service, phase)) }
             div {
                 p {
                     @if rollout.service.is_empty() { "A service outside your scope" } @else { (link(ObjectKind::Service, &rollout.service)) }
-                    @if let Some(summary) = &rollout.summary { ": " (summary) }
+                    @if !is_explained { @if let Some(summary) = &rollout.summary { ": " (summary) } }
                 }
                 @for note in &rollout.notes { p.quiet { (note) } }
                 @if rollout.phase() != Phase::Healthy && !rollout.replicas.is_empty() { (replica_table(&rollout.replicas)) }

@@ -1,5 +1,7 @@
 //! The page of one secret: its rollout progress, tasks, versions, and who has access.
 
+use std::collections::{BTreeMap, BTreeSet};
+
 use keyhole_client::manager::object_request;
 use keyhole_domain::{TaskProgress, rollback_command};
 use keyhole_proto::v1;
@@ -26,9 +28,14 @@ enum Segment {
     Pinned,
     /// The task is `current` with a canary version.
     Canary,
+    /// The task is `current` with an older version, because the current one has failed in its service.
+    FellBack,
 }
 
-const SEGMENTS: [(Segment, &str, Tone); 7] = [
+/// The services that have fallen back from any secret, by name.
+pub(super) type FallenBack<'a> = BTreeSet<&'a str>;
+
+const SEGMENTS: [(Segment, &str, Tone); 8] = [
     (Segment::Progress(TaskProgress::Read), "read", Tone::Good),
     (Segment::Progress(TaskProgress::Delivered), "delivered", Tone::Plain),
     (Segment::Pinned, "pinned", Tone::Plain),
@@ -36,6 +43,7 @@ const SEGMENTS: [(Segment, &str, Tone); 7] = [
     (Segment::Progress(TaskProgress::Waiting), "waiting", Tone::Uncertain),
     (Segment::Progress(TaskProgress::Unknown), "unknown", Tone::Uncertain),
     (Segment::Progress(TaskProgress::Outdated), "outdated", Tone::Warning),
+    (Segment::FellBack, "fell back", Tone::Warning),
 ];
 /// The access table lists at most this many nodes.
 const SHOWN_NODES: usize = 8;
@@ -61,6 +69,9 @@ pub(super) async fn page(name: &str, ctx: &mut PageContext<'_>) -> Result<Page, 
     });
     let rollouts = ctx.rollouts_of_secret(&secret.id).await?;
     let problems = ctx.problems().await?;
+    let fallbacks = rollouts.iter().filter(|rollout| rollout.has_fallen_back);
+    let fallen_back: FallenBack = fallbacks.map(|rollout| rollout.service.as_str()).collect();
+    let older = older_versions(&status, &fallen_back);
     let facts = html! {
         p.quiet { "Version " (status.current) @if !secret.origin.is_empty() { ", from " (secret.origin) } @if secret.is_result { ", rendered from a template" } }
         p { (labels(ObjectKind::Secret, &secret.labels)) }
@@ -74,10 +85,10 @@ pub(super) async fn page(name: &str, ctx: &mut PageContext<'_>) -> Result<Page, 
     let sections = vec![
         heading("secret", &secret.name, &secret.name, &facts),
         object_problems(&problems, ObjectKind::Secret, &secret.name),
-        rotation(&status, &rollouts),
+        rotation(&status, &rollouts, &fallen_back),
         rollout_section(&rollouts),
-        tasks(&status, &rollouts, ctx),
-        versions(&secret, ctx),
+        tasks(&status, &rollouts, &fallen_back, ctx),
+        versions(&secret, &older, ctx),
         access_section(&secret, access.as_ref()),
     ];
     Ok(Page { title: secret.name, sections })
@@ -97,33 +108,88 @@ async fn all_users(
     Ok(found.iter().find(|hit| hit.id == secret.id).unwrap_or(secret).services.clone())
 }
 
-fn task_segment(task: &v1::TaskDelivery, status: &v1::SecretDelivery) -> Segment {
+fn task_segment(
+    task: &v1::TaskDelivery,
+    status: &v1::SecretDelivery,
+    fallen_back: &FallenBack,
+) -> Segment {
     let progress = status::progress(task);
     if progress > TaskProgress::Delivered || task.entitled == status.current {
         Segment::Progress(progress)
     } else if status.trial.as_ref().is_some_and(|canary| canary.version == task.entitled) {
         Segment::Canary
+    } else if has_fallen_back(task, status, fallen_back) {
+        Segment::FellBack
     } else {
         Segment::Pinned
     }
 }
 
-fn segment_counts(status: &v1::SecretDelivery) -> [usize; SEGMENTS.len()] {
+/// A service that has fallen back from another secret may really pin this one.
+fn has_fallen_back(
+    task: &v1::TaskDelivery,
+    status: &v1::SecretDelivery,
+    fallen_back: &FallenBack,
+) -> bool {
+    let canary = status.trial.as_ref().map_or(0, |canary| canary.version);
+    fallen_back.contains(task.service.as_str())
+        && ![0, status.current, canary].contains(&task.entitled)
+        && !readers::is_pinned(status, &task.service, task.entitled)
+}
+
+/// The version of this secret to which each service with a running task has fallen back.
+fn older_versions<'a>(
+    status: &'a v1::SecretDelivery,
+    fallen_back: &FallenBack,
+) -> BTreeMap<&'a str, u64> {
+    let tasks = status.tasks.iter().filter(|task| has_fallen_back(task, status, fallen_back));
+    tasks.map(|task| (task.service.as_str(), task.entitled)).collect()
+}
+
+fn headline(status: &v1::SecretDelivery, fallen_back: &FallenBack) -> String {
+    let older = older_versions(status, fallen_back);
+    let current = status.current;
+    match Vec::from_iter(older)[..] {
+        [] => {
+            let summary = readers::summary(status);
+            summary.strip_prefix(&format!("{}: ", status.name)).unwrap_or(&summary).to_owned()
+        }
+        [(service, older)] => {
+            format!(
+                "version {current} failed in {service}, which has fallen back to version {older}"
+            )
+        }
+        ref several => format!(
+            "version {current} failed in {} services, which have fallen back",
+            several.len()
+        ),
+    }
+}
+
+fn segment_counts(
+    status: &v1::SecretDelivery,
+    fallen_back: &FallenBack,
+) -> [usize; SEGMENTS.len()] {
     SEGMENTS.map(|(segment, ..)| {
         let hidden = if segment == Segment::Progress(TaskProgress::Unknown) {
             status.hidden as usize
         } else {
             0
         };
-        hidden + status.tasks.iter().filter(|task| task_segment(task, status) == segment).count()
+        hidden
+            + status
+                .tasks
+                .iter()
+                .filter(|task| task_segment(task, status, fallen_back) == segment)
+                .count()
     })
 }
 
 /// The worst segment of a secret's progress bar, for its row in a list.
-pub(super) fn delivery_badge(mut status: v1::SecretDelivery) -> Badge {
+pub(super) fn delivery_badge(mut status: v1::SecretDelivery, fallen_back: &FallenBack) -> Badge {
     let has_idle_holders = !readers::idle_holders(&status).is_empty();
     status.tasks = status::one_per_task(&status);
-    let counts = segment_counts(&status);
+    let counts = segment_counts(&status, fallen_back);
     let total: usize = counts.iter().sum();
     match SEGMENTS.into_iter().zip(counts).rfind(|(_, count)| *count > 0) {
         None => badge(Tone::Plain, "no running task"),
@@ -138,24 +204,28 @@ pub(super) fn delivery_badge(mut status: v1::SecretDelivery) -> Badge {
     }
 }
 
-fn rotation(status: &v1::SecretDelivery, rollouts: &[v1::RolloutInfo]) -> Markup {
-    let counts = segment_counts(status);
+fn rotation(
+    status: &v1::SecretDelivery,
+    rollouts: &[v1::RolloutInfo],
+    fallen_back: &FallenBack,
+) -> Markup {
+    let counts = segment_counts(status, fallen_back);
     let total: usize = counts.iter().sum();
-    let summary = readers::summary(status);
     let name = &status.name;
     // The command for a failure is already in its incident, at the top of the page.
     let advice =
         match rollouts.iter().find(|rollout| rollout.phase() == v1::rollout_info::Phase::Failed) {
+            Some(failed) if failed.has_fallen_back => String::new(),
             Some(failed) => advice::failure_warning(failed),
             None => advice::next_steps(status, rollouts).join("\n"),
         };
     html! {
         div.card {
-            p.summary role="status" { (summary.strip_prefix(&format!("{name}: ")).unwrap_or(&summary)) }
+            p.summary role="status" { (headline(status, fallen_back)) }
             @if total > 0 {
                 svg.bar viewBox={ "0 0 " (total) " 1" } preserveAspectRatio="none" aria-hidden="true" {
                     @for (index, (_, word, _)) in SEGMENTS.iter().enumerate().filter(|(index, _)| counts[*index] > 0) {
-                        rect class=(word) x=(counts[..index].iter().sum::<usize>()) width=(counts[index]) height="1" {}
+                        rect class=(word.replace(' ', "-")) x=(counts[..index].iter().sum::<usize>()) width=(counts[index]) height="1" {}
                     }
                 }
                 ul.legend {
@@ -181,12 +251,13 @@ fn rotation(status: &v1::SecretDelivery, rollouts: &[v1::RolloutInfo]) -> Markup
 fn tasks(
     status: &v1::SecretDelivery,
     rollouts: &[v1::RolloutInfo],
+    fallen_back: &FallenBack,
     ctx: &PageContext<'_>,
 ) -> Markup {
     let replicas = rollouts.iter().flat_map(|rollout| &rollout.replicas);
     let rows = status.tasks.iter().map(|task| {
         let progress = status::progress(task);
-        let segment = SEGMENTS.iter().find(|(segment, ..)| *segment == task_segment(task, status));
+        let segment = SEGMENTS.iter().find(|(segment, ..)| *segment == task_segment(task, status, fallen_back));
         let program = task
             .reads
             .as_ref()
@@ -209,12 +280,16 @@ fn tasks(
     }
 }
 
-fn versions(secret: &v1::SecretInfo, ctx: &PageContext<'_>) -> Markup {
+fn versions(secret: &v1::SecretInfo, older: &BTreeMap<&str, u64>, ctx: &PageContext<'_>) -> Markup {
     let rows = secret.versions.iter().rev().map(|version| {
+        let has_failed = version.has_failed_rollout || (version.current && !older.is_empty());
+        // The manager also reports such a version as pinned.
+        let is_fallback = older.values().any(|older| *older == version.version);
         let marks = html! {
             (version.version) " "
             @if version.current { span.label { "current" } } @else if version.trial == "failed" { span.label { "failed canary" } } @else if !version.trial.is_empty() { span.label { "canary" } }
-            @if version.pinned { " " span.label { "pinned" } }
+            @if has_failed { " " (badge(Tone::Warning, "failed")) }
+            @if is_fallback { " " span.label { "fallback" } } @else if version.pinned { " " span.label { "pinned" } }
         };
         [
             keyed(version.version, marks),

@@ -190,14 +190,25 @@ fn a_rollout_shows_each_unit_and_why_it_has_paused() {
     assert_ne!(systemd.ok("systemctl show -P InvocationID a"), invocation);
 
     systemd.ok("keyhole service update web --update-failure-action default");
-    for page in ["/services/web", "/secrets/pw"] {
-        browser.open(&ui.address(page));
-        browser.wait_for_text_in(
-            ".rollouts",
-            "fell back from version 3 to version 2 of pw, because a.service",
-        );
+    browser.open(&ui.address("/"));
+    browser.wait_for_text("read-only");
+    browser.wait_for_text("warning fell back");
+    browser.evaluate("document.querySelector('.problems a[href=\"/services/web\"]').click()");
+    browser.wait_for_text("restart");
+    for path in ["/services/web", "/secrets/pw"] {
+        browser.open(&ui.address(path));
+        let cause = "fell back from version 3 to version 2 of pw, because a.service";
+        for text in [cause, "the current version", "keyhole secret rollback --to 2 pw"] {
+            browser.wait_for_text_in(".problems", text);
+        }
+        assert_eq!(browser.wait_for_text("! fell back").matches(cause).count(), 1);
     }
+    browser.wait_for_text("3 failed in web, which has fallen back to version 2");
+    let page = browser.wait_for_text("! 2 fell back");
+    assert!(page.contains("3 current ! failed") && !page.contains("pinned"), "{page}");
     check_layout(&mut browser, "fallback");
+    browser.open(&ui.address("/secrets"));
+    browser.wait_for_first_row("! 2 of 2 fell back");
 }
 
 #[test]
