@@ -195,7 +195,8 @@ impl SecretCommand {
             Self::History(history) => history.run(global, console).await,
             Self::Status(status) => status.run(global, console).await,
         };
-        outcome.map_err(remedy::suggest_secrets)
+        let Err(failure) = outcome else { return Ok(()) };
+        Err(remedy::suggest_secrets(remedy::suggest_prefixed(failure, global).await))
     }
 }
 

@@ -110,6 +110,11 @@ impl Failure {
         self.is_question.then_some(&self.message)
     }
 
+    /// The name of the object that the failure is about.
+    pub fn name(&self) -> Option<&str> {
+        self.name.as_deref()
+    }
+
     pub fn details(&self) -> &[String] {
         &self.details
     }

@@ -21,7 +21,7 @@ pub struct SecretRollbackArgs {
     #[arg(long)]
     force: bool,
     /// Version to make current [default: the previous version; with a canary, only abort it]
-    #[arg(long, value_name = "VERSION", value_parser = clap::value_parser!(u64).range(1..))]
+    #[arg(long, value_name = "VERSION", value_parser = parse_version)]
     to: Option<u64>,
     #[command(flatten)]
     wait: super::delivery::WaitOptions,
@@ -127,11 +127,19 @@ impl SecretRollbackArgs {
         let Some((secret, version)) = arg.split_once('=') else {
             return Ok(Item { secret: arg.to_owned(), to: self.to.unwrap_or(0) });
         };
-        match version.parse() {
-            Ok(to @ 1..) => Ok(Item { secret: secret.to_owned(), to }),
-            // The argument may be a secret value, so the error does not echo it.
-            _ => Err(Failure::usage("SECRET=VERSION needs a number from 'keyhole secret history'")),
-        }
+        // The argument may be a secret value, so the error does not echo it.
+        let to = parse_version(version).map_err(|_| {
+            Failure::usage("SECRET=VERSION needs a number from 'keyhole secret history'")
+        })?;
+        Ok(Item { secret: secret.to_owned(), to })
+    }
+}
+
+/// Also accepts `v1`, as the audit log prints it.
+fn parse_version(text: &str) -> Result<u64, &'static str> {
+    match text.strip_prefix('v').unwrap_or(text).parse() {
+        Ok(version @ 1..) => Ok(version),
+        _ => Err("it must be a number from 'keyhole secret history'"),
     }
 }
 

@@ -3,16 +3,44 @@
 //! Invariant: a remedy repeats an argument only if the failure already shows it, because the
 //! argument may be a value.
 
-use keyhole_domain::SecretName;
+use keyhole_client::manager::{ManagerClient, object_request};
+use keyhole_client::options::global::GlobalOptions;
+use keyhole_domain::{SecretName, ServiceName};
+use keyhole_proto::v1;
 use keyhole_terminal::failure::Failure;
 use tonic::Code;
 
 pub(super) const FILE_REQUIRED: &str =
     "secret file is required: give a file name, or - for standard input";
+const MAX_SUGGESTIONS: u32 = 5;
 
 /// Suggests `secret ls` if something was not found.
 pub(crate) fn suggest_secrets(failure: impl Into<Failure>) -> Failure {
     if_not_found(failure.into(), "to list secrets: keyhole secret ls")
+}
+
+/// Names the secrets that Compose projects have stored for a name that was not found, as `shop_pw`
+/// for `pw`. If that search fails, the failure stays as it is.
+pub(super) async fn suggest_prefixed(failure: Failure, global: &GlobalOptions) -> Failure {
+    let (Some(Code::NotFound), Some(name)) = (failure.grpc_code(), failure.name()) else {
+        return failure;
+    };
+    let suffix = format!("_{name}");
+    let request = v1::SearchRequest {
+        of: v1::search_request::Of::Secrets.into(),
+        text: suffix.clone(),
+        limit: MAX_SUGGESTIONS,
+        ..Default::default()
+    };
+    let Ok(mut manager) = ManagerClient::connect(global).await else { return failure };
+    if manager.api.inspect_secret(object_request(name)).await.is_ok() {
+        // The secret exists, so it is the version that was not found.
+        return failure;
+    }
+    let Ok(found) = manager.api.search(request).await else { return failure };
+    let names = found.into_inner().secrets.into_iter().map(|secret| secret.name);
+    let similar = names.filter(|name| name.ends_with(&suffix));
+    failure.with_details(similar.map(|name| format!("a secret with a similar name exists: {name}")))
 }
 
 /// Suggests `service ls` if something was not found.
@@ -51,7 +79,9 @@ pub(super) fn value_commands(verb: &str, name: &str) -> [String; 2] {
 pub(super) fn parse_name(text: &str) -> Result<SecretName, Failure> {
     text.parse::<SecretName>().map_err(|error| {
         let failure = Failure::new(error).about(text);
-        if std::path::Path::new(text).is_file() {
+        if std::path::Path::new(text).is_file()
+            || text.starts_with(['.', '~']) && text.contains('/')
+        {
             failure
                 .with_details(["that is a file; the name comes first, as in NAME FILE".to_owned()])
         } else if text.contains('/') {
@@ -59,6 +89,21 @@ pub(super) fn parse_name(text: &str) -> Result<SecretName, Failure> {
         } else {
             failure
         }
+    })
+}
+
+/// Parses the name of a new service, where somebody used to Docker may have typed an image.
+pub(crate) fn parse_service_name(text: &str) -> Result<ServiceName, Failure> {
+    text.parse::<ServiceName>().map_err(|error| {
+        let failure = Failure::new(error).about(text);
+        if !text.contains([':', '/']) {
+            return failure;
+        }
+        failure.with_details([
+            "a service only lists secrets, and has no image".to_owned(),
+            "to start containers: keyhole docker service create --name SERVICE --secret NAME IMAGE"
+                .to_owned(),
+        ])
     })
 }
 

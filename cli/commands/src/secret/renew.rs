@@ -58,6 +58,7 @@ pub(super) async fn run(
             Code::NotFound if names.len() == 2 => Failure::from(status).with_details([
                 "--now takes no file: to give the new value yourself, leave out --now".to_owned(),
             ]),
+            Code::NotFound if names.len() == 1 => Failure::from(status).about(&names[0]),
             _ => Failure::from(status),
         })?;
     let requested = requested.into_inner().rotations;

@@ -1,7 +1,7 @@
 //! `keyhole secret rotate`: replaces the value of one secret, or of several secrets in one step.
 
 use clap::Args;
-use keyhole_client::manager::{ManagerClient, object_request};
+use keyhole_client::manager::{ManagerClient, failure_about, object_request};
 use keyhole_client::options::global::GlobalOptions;
 use keyhole_client::secrets;
 use keyhole_proto::v1;
@@ -130,8 +130,12 @@ async fn reject_if_rotator_managed(
     manager: &mut ManagerClient,
     secret: &str,
 ) -> Result<(), Failure> {
-    let v1::SecretInfo { id, name, .. } =
-        manager.api.inspect_secret(object_request(secret)).await?.into_inner();
+    let v1::SecretInfo { id, name, .. } = manager
+        .api
+        .inspect_secret(object_request(secret))
+        .await
+        .map_err(failure_about(secret))?
+        .into_inner();
     let rotations = manager.api.list_rotations(v1::ListRequest {}).await?.into_inner().rotations;
     if rotations.iter().any(|rotation| rotation.secret == id) {
         return Err(Failure::new(format!(

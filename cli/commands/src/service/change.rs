@@ -157,8 +157,7 @@ impl ServiceCreateArgs {
         console: &mut Console,
     ) -> Result<(), Failure> {
         let name = self.service.or(self.name).unwrap_or_default();
-        let name: keyhole_domain::ServiceName =
-            name.parse().map_err(|error| Failure::new(error).about(&name))?;
+        let name = remedy::parse_service_name(&name)?;
         let mut labels = labels::to_map(&self.label)?;
         add_on_rotate(&mut labels, self.on_rotate);
         let request = v1::CreateServiceRequest {

@@ -151,7 +151,21 @@ pub(super) const OPTIONS: &[Row] = &[
     (
         &["keyhole run"],
         &["--user", "-u"],
-        "use '--uid' with a numeric id, as in --uid \"$(id -u USER)\"",
+        "use '--uid' with a numeric id, as in --uid \"$(id -u USER)\"\n\
+         the command then also gets that account's own group",
+    ),
+    (
+        &["keyhole run"],
+        &["--secret"],
+        "a command gets the secrets of a service\n\
+         to create one: 'keyhole service create SERVICE --secret NAME'\n\
+         then: 'keyhole run --service SERVICE -- COMMAND'",
+    ),
+    (
+        &["keyhole secret create", "keyhole secret rotate", "keyhole secret apply"],
+        &["--length", "--size", "--bytes"],
+        "--generate always gives 32 letters and digits\n\
+         for another length, pipe a value in: 'openssl rand -hex 32 | keyhole secret apply --trim-newline NAME -'",
     ),
     (
         &["keyhole ui"],
