@@ -15,7 +15,7 @@ mod services;
 mod tests;
 mod types;
 
-pub(crate) use secrets::{ADOPTED_LABEL, candidates, owns_secret};
+pub(crate) use secrets::{ADOPTED_LABEL, candidates, former_name, owns_secret};
 pub(crate) use services::{release_from_kept, release_secret, restore, with_planned_windows};
 pub(crate) use types::*;
 
@@ -32,7 +32,7 @@ pub(crate) fn plan(
             let Some(secret) = request.secrets.iter().find(|secret| secret.name == file.secret)
             else {
                 if service.stage != ContainerStage::Removed {
-                    secrets::check_external(&file.secret, facts)?;
+                    secrets::check_external(&request.owner, &file.secret, facts)?;
                 }
                 continue;
             };

@@ -268,8 +268,14 @@ impl<'a> Reconciler<'a> {
             .secrets
             .iter()
             .flat_map(|secret| plan::candidates(&request.owner, &secret.name));
+        let external =
+            request.secrets.iter().filter(|secret| secret.kind == plan::SecretKind::External);
+        let former = external.filter_map(|secret| plan::former_name(&request.owner, &secret.name));
         let files = request.services.iter().flat_map(|service| &service.wanted.files);
-        for name in candidates.chain(files.map(|file| file.secret.clone())).collect::<BTreeSet<_>>()
+        for name in candidates
+            .chain(former)
+            .chain(files.map(|file| file.secret.clone()))
+            .collect::<BTreeSet<_>>()
         {
             if let Some(found) = self.secret(&name).await? {
                 facts.secrets.insert(name, found);

@@ -177,6 +177,13 @@ fn other_commands(shop: &ComposeProject) {
     let unknown = FILE.replace("token_2026", "nosuch");
     let refused = shop.run("-f - up -d", unknown.as_bytes());
     assert!(refused.stderr.contains("secret nosuch not found: create it with"), "{refused:?}");
+    let unnamed = FILE.replace("{file: ./pw.txt}", "{external: true}");
+    let refused = shop.run("-f - up -d", unnamed.as_bytes());
+    assert!(refused.stderr.contains("add 'name: shop_pw'"), "{refused:?}");
+    std::fs::rename(shop.dir.join("pw.txt"), shop.dir.join("aside")).unwrap();
+    let refused = shop.run("up -d", b"");
+    assert!(refused.stderr.contains("with 'external: true, name: shop_pw'"), "{refused:?}");
+    std::fs::rename(shop.dir.join("aside"), shop.dir.join("pw.txt")).unwrap();
     let wrong = shop.run("-f nosuch.yaml up -d", b"");
     assert!(wrong.code != 0 && wrong.stderr.contains("nosuch.yaml"), "{wrong:?}");
 }

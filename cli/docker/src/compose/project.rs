@@ -197,10 +197,14 @@ impl ComposeProject {
             };
 
             for (secret, source) in &service.sources {
-                if !values.contains_key(secret)
-                    && let Some(value) = values::read(&self.resolver, secret, source).await?
-                {
-                    values.insert(secret.clone(), value);
+                if values.contains_key(secret) {
+                    continue;
+                }
+                match values::read(&self.resolver, secret, source).await {
+                    Ok(value) => values.extend(value.map(|value| (secret.clone(), value))),
+                    Err(failure) => {
+                        return Err(values::suggest_stored(session, secret, source, failure).await);
+                    }
                 }
             }
             for volume in service.volumes.iter().filter(|volume| volume.file.is_some()) {

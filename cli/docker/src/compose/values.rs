@@ -12,7 +12,10 @@ use keyhole_terminal::value::{generate, read_value};
 
 use super::resolver::ComposeResolver;
 use super::source::ValueSource;
+use crate::plan::FILE_LABEL;
+use crate::reconcile::Reconciler;
 use crate::record::FileAccess;
+use crate::session::DockerSession;
 
 /// Reads the value of the secret `name`. `None` if only Keyhole has it.
 pub(super) async fn read(
@@ -29,6 +32,26 @@ pub(super) async fn read(
         ValueSource::Generated => generate()?,
         ValueSource::External | ValueSource::Database(_) => return Ok(None),
     }))
+}
+
+/// Adds the remedy for a file that was deleted after Keyhole had stored its value.
+pub(super) async fn suggest_stored(
+    session: &DockerSession,
+    name: &str,
+    source: &ValueSource,
+    failure: Failure,
+) -> Failure {
+    if let ValueSource::File(path) = source
+        && matches!(std::fs::exists(path), Ok(false))
+        && let Ok(mut reconciler) = Reconciler::connect(session).await
+        && let Ok(Some(stored)) = reconciler.secret(name).await
+        && stored.labels.get(FILE_LABEL) == Some(path)
+    {
+        return Failure::new(format!(
+            "{failure}; Keyhole has the value as {name}, so replace 'file:' with 'external: true, name: {name}'"
+        )).about(name);
+    }
+    failure
 }
 
 async fn read_variable(

@@ -46,7 +46,7 @@ pub(super) fn plan(
     let mut templates = Vec::new();
     for wanted in &request.secrets {
         if wanted.kind == SecretKind::External {
-            check_external(&wanted.name, facts)?;
+            check_external(&request.owner, &wanted.name, facts)?;
             steps.extend(detach_from_file(&request.owner, &facts.secrets[&wanted.name]));
             names.insert(wanted.name.clone(), wanted.name.clone());
             continue;
@@ -159,9 +159,26 @@ fn detach_from_file(owner: &Owner, secret: &v1::SecretInfo) -> Option<PlanStep> 
     }))
 }
 
-pub(super) fn check_external(name: &str, facts: &ClusterFacts) -> Result<(), PlanRefusal> {
+/// The name under which a project has stored an external secret while that still had a file.
+pub(crate) fn former_name(owner: &Owner, name: &str) -> Option<String> {
+    let Owner::Project(project) = owner else { return None };
+    Some(format!("{project}_{name}"))
+}
+
+pub(super) fn check_external(
+    owner: &Owner,
+    name: &str,
+    facts: &ClusterFacts,
+) -> Result<(), PlanRefusal> {
     if facts.secrets.contains_key(name) {
         return Ok(());
+    }
+    if let Some(former) = former_name(owner, name)
+        && facts.secrets.get(&former).is_some_and(|secret| owns_secret(owner, secret))
+    {
+        return Err(PlanRefusal(format!(
+            "secret {name} not found, but this project has {former}: to use it, add 'name: {former}' beside 'external: true'"
+        )));
     }
     Err(PlanRefusal(format!(
         "secret {name} not found: create it with 'keyhole secret create {name} FILE'"
