@@ -25,7 +25,7 @@ use crate::session::DockerSession;
 
 /// The label of a generated secret with the directory that its project had then.
 pub(super) const ORIGIN_LABEL: &str = "keyhole.generated-in";
-const GUIDE: &str = "'Old data needs its old keys' in docs/operate/move.md";
+const GUIDE: &str = "'Old data needs its old keys' in docs/reference/containers.md";
 
 /// A project that may be this one under its previous name.
 struct Predecessor {
