@@ -210,6 +210,7 @@ pages! {
     production_ansible: "docs/production/ansible.md",
     production_autoscaling: "docs/production/autoscaling.md",
     production_environments: "docs/production/environments.md",
+    production_one_server: "docs/production/one-server.md",
     production_walkthrough: "docs/production/walkthrough.md",
     operate_audit_log: "docs/operate/audit-log.md",
     operate_keys: "docs/operate/keys.md",
