@@ -181,7 +181,7 @@ macro_rules! pages {
 
 pages! {
     readme: "README.md",
-    start_first_secret: "docs/start/first-secret.md",
+    start_tutorial: "docs/start/tutorial.md",
     start_install: "docs/start/install.md",
     apps_compose: "docs/apps/compose.md",
     apps_docker: "docs/apps/docker.md",
@@ -198,10 +198,8 @@ pages! {
     rotate_database_passwords: "docs/rotate/database-passwords.md",
     rotate_keys_and_certificates: "docs/rotate/keys-and-certificates.md",
     rotate_lets_encrypt: "docs/rotate/lets-encrypt.md",
-    rotate_old_versions: "docs/rotate/old-versions.md",
     rotate_reload: "docs/rotate/reload.md",
     rotate_health_checks: "docs/rotate/health-checks.md",
-    rotate_rolling_restarts: "docs/rotate/rolling-restarts.md",
     rotate_rotate_and_roll_back: "docs/rotate/rotate-and-roll-back.md",
     migrate_export: "docs/migrate/export.md",
     migrate_import: "docs/migrate/import.md",
@@ -260,6 +258,11 @@ fn no_block_is_untested_or_deletes_a_cluster() {
     let root = previous_manual().unwrap_or_else(root);
     for (path, page) in documents(&root) {
         let name = path.strip_prefix(&root).unwrap().to_str().unwrap();
+        // A page that this release has dropped has no test of its own, but people have followed it.
+        if previous_manual().is_some() && !self::root().join(name).exists() {
+            check(name);
+            continue;
+        }
         let mut prose = page.clone();
         for block in blocks(&page) {
             let is_picture = name == "docs/ARCHITECTURE.md" && block.language.is_empty();
