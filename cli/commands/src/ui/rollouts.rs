@@ -102,15 +102,17 @@ fn item(phase: &Badge, rollout: &v1::RolloutInfo) -> Markup {
                     @if !is_explained { @if let Some(summary) = &rollout.summary { ": " (summary) } }
                 }
                 @for note in &rollout.notes { p.quiet { (note) } }
-                @if rollout.phase() != Phase::Healthy && !rollout.replicas.is_empty() { (replica_table(&rollout.replicas)) }
+                @if rollout.phase() != Phase::Healthy && !rollout.replicas.is_empty() { (replica_table(rollout)) }
             }
         }
     }
 }
 
-fn replica_table(replicas: &[v1::ReplicaInfo]) -> Markup {
+fn replica_table(rollout: &v1::RolloutInfo) -> Markup {
+    // After a fallback, "done" would read as if the replica had taken the failed version.
+    let state_of = if rollout.has_fallen_back { replica_badge } else { progress_badge };
     let mut replicas: Vec<_> =
-        replicas.iter().map(|replica| (progress_badge(replica), replica)).collect();
+        rollout.replicas.iter().map(|replica| (state_of(replica), replica)).collect();
     replicas.sort_by(|(a_state, a), (b_state, b)| {
         a_state.tone.cmp(&b_state.tone).then_with(|| natural::compare(&a.name, &b.name))
     });

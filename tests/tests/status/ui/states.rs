@@ -206,6 +206,7 @@ fn a_rollout_shows_each_unit_and_why_it_has_paused() {
     browser.wait_for_text("3 failed in web, which has fallen back to version 2");
     let page = browser.wait_for_text("! 2 fell back");
     assert!(page.contains("3 current ! failed") && !page.contains("pinned"), "{page}");
+    browser.wait_for_text_in(".rollouts", "a.service ✓ healthy");
     check_layout(&mut browser, "fallback");
     browser.open(&ui.address("/secrets"));
     browser.wait_for_first_row("! 2 of 2 fell back");
