@@ -45,6 +45,9 @@ struct PollResult {
     /// The previous version of each secret.
     previous: Vec<(String, u64)>,
     reload_advice: Vec<String>,
+    /// What to do about `failures`.
+    failure_advice: Vec<String>,
+    /// What to do about the other rollouts. It only makes sense below their descriptions.
     rollout_advice: Vec<String>,
     warnings: Vec<String>,
     /// What is printed on success.
@@ -204,9 +207,13 @@ impl PollResult {
         }
         self.evidence
             .extend(rollout.remarks.iter().map(|remark| format!("{}: {remark}", rollout.service)));
+        let advice = match rollout.phase() {
+            Phase::Failed | Phase::Held => &mut self.failure_advice,
+            _ => &mut self.rollout_advice,
+        };
         for line in &rollout.advice {
-            if !self.rollout_advice.contains(line) {
-                self.rollout_advice.push(line.clone());
+            if !advice.contains(line) {
+                advice.push(line.clone());
             }
         }
     }
@@ -242,10 +249,10 @@ impl PollResult {
 
     fn outcome(self, console: &mut Console) -> Result<(), Failure> {
         self.warnings.iter().take(MAX_LINES).for_each(|warning| console.warn(warning));
-        let mut rollback_advice = self.rollout_advice;
+        let mut failure_advice = self.failure_advice;
         // A service outside the scope comes without advice.
-        if rollback_advice.is_empty() && !self.failures.is_empty() && !self.previous.is_empty() {
-            rollback_advice.push(format!("to roll back: {}", rollback_command(&self.previous)));
+        if failure_advice.is_empty() && !self.previous.is_empty() {
+            failure_advice.push(format!("to roll back: {}", rollback_command(&self.previous)));
         }
         let users: Vec<String> = self
             .users
@@ -253,9 +260,9 @@ impl PollResult {
             .map(|(user, names)| format!("{}: {user}", names.join(", ")))
             .collect();
         let (reason, lines, advice) = if !self.failures.is_empty() {
-            ("it does not work", self.failures, rollback_advice)
+            ("it does not work", self.failures, failure_advice)
         } else if !self.unknown.is_empty() {
-            ("its outcome is unknown", [self.unknown, users].concat(), rollback_advice)
+            ("its outcome is unknown", [self.unknown, users].concat(), self.rollout_advice)
         } else if !users.is_empty() && !self.is_use_certain {
             let advice = vec!["to find the cause: keyhole status".to_owned()];
             ("old versions may still be in use", [self.pending, users].concat(), advice)
@@ -263,11 +270,11 @@ impl PollResult {
             let advice = if self.pending.is_empty() {
                 self.reload_advice
             } else {
-                [self.reload_advice, rollback_advice].concat()
+                [self.reload_advice, self.rollout_advice].concat()
             };
             ("old versions are still in use", [self.pending, users].concat(), advice)
         } else if !self.pending.is_empty() || !self.silent.is_empty() {
-            ("its outcome is unknown", [self.pending, self.silent].concat(), rollback_advice)
+            ("its outcome is unknown", [self.pending, self.silent].concat(), self.rollout_advice)
         } else {
             self.evidence.iter().for_each(|line| console.note(line));
             return Ok(());
@@ -291,4 +298,25 @@ fn truncate_lines(mut lines: Vec<String>) -> Vec<String> {
         lines.push(format!("and {more} more"));
     }
     lines
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_failure_comes_without_the_advice_for_a_rollout_that_it_does_not_show() {
+        let rollout = |service: &str, phase: Phase, advice: &str| v1::RolloutInfo {
+            service: service.into(),
+            phase: phase.into(),
+            summary: Some("summary".into()),
+            advice: vec![advice.into()],
+            ..Default::default()
+        };
+        let rollouts =
+            [rollout("redis", Phase::Waiting, "wait"), rollout("web", Phase::Failed, "roll back")];
+        let result = PollResult::new(&[], Vec::new(), &rollouts).unwrap();
+        let failure = result.outcome(&mut Console::stdio()).unwrap_err();
+        assert_eq!(failure.details(), ["web: summary", "roll back"]);
+    }
 }
