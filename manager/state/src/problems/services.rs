@@ -116,9 +116,11 @@ impl Collector<'_> {
                 && self.visible.find_service(name, LookupIntent::Grant).is_err()
             {
                 let hostname = self.hostname(*node);
-                let text = format!(
-                    "a task on {hostname} could not start, because there is no such service"
-                );
+                let reason = match self.visible.find_secret(name, LookupIntent::Grant) {
+                    Ok(_) => "that is the name of a secret, and a task needs that of a service",
+                    Err(_) => "there is no such service",
+                };
+                let text = format!("a task on {hostname} could not start, because {reason}");
                 self.add(Problem {
                     hostname,
                     ..Problem::new(ProblemKind::Refused, name, text, "keyhole service ls")
