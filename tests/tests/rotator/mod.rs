@@ -5,3 +5,4 @@ mod mysql_clients;
 pub(crate) mod postgres;
 mod store_products;
 pub(crate) mod sync;
+mod unit;
