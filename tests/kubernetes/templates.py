@@ -54,7 +54,8 @@ def held_back(cluster: Cluster) -> None:
 
 def staged_database(cluster: Cluster) -> None:
     """It stops slowly. Later it gets an init container, which no restart in place would run."""
-    slow = APP.replace("trap 'exit 0'", "trap 'sleep 13; echo clean; exit 0'")
+    # /dev/shm lasts as long as the pod, while the kubelet may forget the previous container, and so its log.
+    slow = APP.replace("trap 'exit 0'", "trap 'sleep 13; echo $value >>/dev/shm/stopped; exit 0'")
     database = workload("StatefulSet", "db", server(slow), updateStrategy={"type": "OnDelete"})
     wait = "keyhole secret status db --wait=read --wait-timeout 150s"
 
@@ -63,9 +64,10 @@ def staged_database(cluster: Cluster) -> None:
         until("the pod", lambda: cluster.run("kubectl wait -n shop pod/db-0 --for condition=Ready"))
         cluster.run("kubectl set env -n shop statefulset/db RELEASE=2")
 
-    def await_clean_restart(value: str) -> None:
+    def await_clean_restart(value: str, stopped: list[str]) -> None:
         cluster.run(wait)
-        assert cluster.run("kubectl logs -n shop db-0 --previous") == "clean"
+        assert cluster.inside("db-0", "cat /dev/shm/stopped").split() == stopped
+        assert cluster.get("-n shop pod/db-0")["status"]["containerStatuses"][0]["restartCount"] == len(stopped)
         assert cluster.inside("db-0", "wget -qO- 127.0.0.1:8080") == value
         assert "TASKS END" not in cluster.run("keyhole status")
 
@@ -76,10 +78,10 @@ def staged_database(cluster: Cluster) -> None:
     cluster.run(f"kubectl patch -n shop statefulset/db -p '{json.dumps(nowhere)}' && echo second | keyhole secret rotate db -")
     until("the refusal", lambda: "no other pod" in cluster.run("keyhole status --format json"), 90)
     cluster.run("kubectl scale -n shop statefulset/db --replicas 1")
-    await_clean_restart("second")
+    await_clean_restart("second", stopped=["good"])
     # From the second restart on, the kubelet backs off.
     cluster.run("echo third | keyhole secret rotate db -")
-    await_clean_restart("third")
+    await_clean_restart("third", stopped=["good", "second"])
 
     database["spec"]["template"]["spec"]["initContainers"] = [container("cat /run/secrets/pw", "init")]
     start_and_stage()
