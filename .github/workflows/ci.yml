@@ -12,6 +12,9 @@ concurrency:
   group: ${{ github.workflow }}-${{ github.ref }}
   cancel-in-progress: true
 
+env:
+  RUSTUP_TOOLCHAIN: 1.100.1
+
 jobs:
   full-suite:
     name: ${{ matrix.part }}, as root
@@ -21,8 +24,6 @@ jobs:
         part: [tests 1/3, tests 2/3, tests 3/3, others]
     runs-on: ubuntu-24.04
     timeout-minutes: 60
-    env:
-      RUSTUP_TOOLCHAIN: 1.97.1
     steps:
       - uses: actions/checkout@v5
         with:
@@ -38,25 +39,6 @@ jobs:
       - run: sudo --preserve-env env "PATH=$PATH" .ci/run ${{ matrix.part }}
       - name: Let the cache read what root has built
         run: sudo chown -R "$(id -u)" ~/.cargo target
-
-  oldest-rust:
-    name: The oldest supported Rust
-    runs-on: ubuntu-24.04
-    timeout-minutes: 45
-    env:
-      RUSTUP_TOOLCHAIN: 1.91.0
-    steps:
-      - uses: actions/checkout@v5
-        with:
-          persist-credentials: false
-      - run: rustup toolchain install "$RUSTUP_TOOLCHAIN" --profile minimal
-      - uses: actions/cache@v4
-        with:
-          path: |
-            ~/.cargo/registry
-            target/debug
-          key: oldest-rust-${{ env.RUSTUP_TOOLCHAIN }}-${{ hashFiles('Cargo.lock', 'Cargo.toml') }}
-      - run: cargo test --locked --no-run
 
   macos:
     name: The client on macOS

@@ -9,8 +9,7 @@ permissions:
 
 env:
   # The checksums are reproducible only with the same compiler.
-  # See docs/reference/installation.md before you choose an older one.
-  RUSTUP_TOOLCHAIN: 1.97.1
+  RUSTUP_TOOLCHAIN: 1.100.1
 
 jobs:
   packages:

@@ -20,15 +20,6 @@ check_toolchain() {
     done
 }
 
-warn_of_miscompilation() {
-    local rust
-    rust=$(rustc --version | cut -d ' ' -f 2)
-    if printf '%s\n' 1.87 "${rust%%-*}" 1.97.0 | sort --version-sort --check=quiet; then
-        echo "${0##*/}: warning: Rust $rust can miscompile safe code, so that the optimised program crashes" \
-            "(https://github.com/rust-lang/rust/issues/159035). Use Rust 1.97.1 or newer for production builds." >&2
-    fi
-}
-
 # Reports all reasons why a node cannot run here, so that nobody waits for a build in vain. Needs no root.
 check_machine() {
     local problems=() capabilities cgroup_options uid_count

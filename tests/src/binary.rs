@@ -43,9 +43,9 @@ pub fn node_files_binary() -> PathBuf {
 
 fn find_binary(name: &str, build_command: &str) -> PathBuf {
     let current_exe = std::env::current_exe().expect("this executable has a path");
-    // A test executable is `target/PROFILE/deps/NAME-HASH`. The benchmark is
+    // A test executable is in `target/PROFILE/build/PACKAGE/HASH/out`. The benchmark is
     // `target/PROFILE/bench`.
-    let dirs = current_exe.ancestors().skip(1).take(2);
+    let dirs = current_exe.ancestors().skip(1).take(5);
     let found = dirs.map(|dir| dir.join(name)).find(|path| path.is_file());
     found.unwrap_or_else(|| {
         panic!(

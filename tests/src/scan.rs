@@ -65,7 +65,7 @@ pub fn encoded_halves(what: &str, marker: &[u8]) -> Vec<Needle> {
 fn base64(bytes: &[u8]) -> String {
     const DIGITS: &[u8; 64] = b"ABCDEFGHIJKLMNOPQRSTUVWXYZabcdefghijklmnopqrstuvwxyz0123456789+/";
     let mut encoded = String::new();
-    for group in bytes.chunks_exact(3) {
+    for group in bytes.as_chunks::<3>().0 {
         let number = group.iter().fold(0_u32, |number, byte| number << 8 | u32::from(*byte));
         for shift in [18, 12, 6, 0] {
             encoded.push(char::from(DIGITS[(number >> shift) as usize & 63]));

@@ -273,11 +273,6 @@ impl State {
 }
 
 /// How a local user appears as the author of a version or of an audit event.
-///
-/// Rust 1.87 to 1.97.0 can miscompile this choice between two fields of an enum once it is inlined:
-/// the load is hoisted out of its match arm and crashes for other variants
-/// (<https://github.com/rust-lang/rust/issues/159035>).
-#[inline(never)]
 pub fn local_author(uid: u32, login_uid: Option<u32>) -> String {
     format!("uid {}", login_uid.unwrap_or(uid))
 }

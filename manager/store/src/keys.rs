@@ -167,8 +167,8 @@ fn parse_key(text: &[u8]) -> Option<Zeroizing<[u8; 32]>> {
         return None;
     }
     let mut bytes = Zeroizing::new([0; 32]);
-    for (byte, pair) in bytes.iter_mut().zip(digits.chunks_exact(2)) {
-        let [high, low] = [char::from(pair[0]).to_digit(16)?, char::from(pair[1]).to_digit(16)?];
+    for (byte, &[high, low]) in bytes.iter_mut().zip(digits.as_chunks().0) {
+        let [high, low] = [char::from(high).to_digit(16)?, char::from(low).to_digit(16)?];
         *byte = u8::try_from(high << 4 | low).ok()?;
     }
     Some(bytes)

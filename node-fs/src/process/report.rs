@@ -133,8 +133,8 @@ fn encode(report: Report) -> [u8; RECORD_LEN] {
         }
     };
     let mut record = [0; RECORD_LEN];
-    for (bytes, field) in record.chunks_exact_mut(8).zip(fields) {
-        bytes.copy_from_slice(&field.to_ne_bytes());
+    for (bytes, field) in record.as_chunks_mut().0.iter_mut().zip(fields) {
+        *bytes = field.to_ne_bytes();
     }
     record
 }

@@ -7,8 +7,6 @@
 //! Invariant: a function returns normally for every input. Some functions write the parsed value
 //! again. If the written bytes are read, they must give the same value.
 
-#![expect(clippy::expect_used, reason = "a harness fails by panicking")]
-
 mod manager;
 mod node;
 mod programs;

@@ -7,8 +7,6 @@
 //! `KEYHOLE_GOLDEN=write` writes the seeds again. Files with other names are inputs that the fuzzer
 //! found.
 
-#![expect(clippy::expect_used, reason = "a test fails by panicking")]
-
 use std::collections::{BTreeMap, BTreeSet};
 use std::fs;
 use std::path::{Path, PathBuf};

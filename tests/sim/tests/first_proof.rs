@@ -1,7 +1,5 @@
 //! The first revocation of a login that two services share, in simulated time.
 
-#![expect(clippy::unwrap_used, reason = "a step that fails here fails the test")]
-
 use std::sync::{Arc, Mutex};
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
 

@@ -2,8 +2,6 @@
 //! at any of them, and several work at the same time. The managers' rules are the real ones. The source
 //! and the programs are models.
 
-#![expect(clippy::unwrap_used, reason = "a step that fails here fails the test")]
-
 use std::collections::BTreeMap;
 use std::sync::{Arc, Mutex, MutexGuard};
 use std::time::Duration;

@@ -250,7 +250,12 @@ fn inodes(machine: &mut Machine) -> usize {
     let mut files = std::fs::read_dir(dir).unwrap().flatten().map(|file| file.path());
     let table = std::fs::read(files.find(is_table).unwrap()).unwrap();
     // Each entry is the number of an inode and its count.
-    table.chunks_exact(16).filter(|entry| entry[8..].iter().any(|byte| *byte != 0)).count()
+    table
+        .as_chunks::<16>()
+        .0
+        .iter()
+        .filter(|entry| entry[8..].iter().any(|byte| *byte != 0))
+        .count()
 }
 
 #[test]

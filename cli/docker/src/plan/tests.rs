@@ -139,8 +139,7 @@ fn project_labels(project: &str) -> [(String, String); 1] {
 }
 
 fn grant(input: v1::GrantInput) -> v1::GrantInfo {
-    let v1::GrantInput { source, target, uid, gid, mode, pinned, reads, window, field: _, .. } =
-        input;
+    let v1::GrantInput { source, target, uid, gid, mode, pinned, reads, window, .. } = input;
     v1::GrantInfo {
         id: 0,
         secret_id: source.clone(),
