@@ -5,6 +5,7 @@
 //! reader gets its reply, so a killed worker loses nothing. Invariant: a table is reused only if no
 //! worker can have served without writing to it. Otherwise it is reported as lost.
 
+use std::error::Error;
 use std::fs::File;
 use std::io;
 use std::os::unix::fs::{FileExt, MetadataExt};
@@ -103,7 +104,7 @@ impl JournaledReaders {
         let Stored::Loaded(Some(saved)) = saved else { return None };
         let expected = match &saved.format_1 {
             Some(encoded) => stamp(data_dir, node, 1, encoded),
-            None => stamp(data_dir, node, FORMAT, &postcard::to_allocvec(&saved.table).ok()?),
+            None => stamp(data_dir, node, FORMAT, &postcard::to_vec(&saved.table).ok()?),
         };
         (saved.stamp == expected.ok()?).then_some(saved.table)
     }
@@ -140,7 +141,7 @@ impl JournaledReaders {
 
     /// Saves the table for the node's next start. Call this after the legacy task list was written.
     pub fn persist(&self, data_dir: &Path, node: &str) -> io::Result<()> {
-        let encoded = postcard::to_allocvec(&self.table).map_err(io::Error::other)?;
+        let encoded = postcard::to_vec(&self.table).map_err(io::Error::other)?;
         let stamp = stamp(data_dir, node, FORMAT, &encoded)?;
         StateFile::new(data_dir).save(&SavedReaders {
             stamp,
@@ -151,16 +152,15 @@ impl JournaledReaders {
 
     fn rewrite(&mut self) {
         self.end = self.memory.set_len(0).ok().map(|()| 0);
-        let bytes = postcard::to_allocvec(&((FORMAT, self.worker), &self.table));
-        self.append(bytes);
+        self.append(postcard::to_vec(&((FORMAT, self.worker), &self.table)));
         self.rewrite_at = self.end.map_or(0, |end| end + end.max(MIN_GROWTH));
     }
 
     fn write(&mut self, change: &ReadersChange) {
-        self.append(postcard::to_allocvec(change));
+        self.append(postcard::to_vec(change));
     }
 
-    fn append(&mut self, bytes: postcard::Result<Vec<u8>>) {
+    fn append(&mut self, bytes: Result<Vec<u8>, impl Error + Send + Sync + 'static>) {
         let Some(end) = self.end else { return };
         let written = bytes.map_err(io::Error::other).and_then(|bytes| {
             self.memory.write_all_at(&bytes, end)?;
@@ -226,7 +226,7 @@ mod tests {
         assert!(table.tasks().iter().any(|task| table.last_reads(*task).next().is_some()));
 
         let memory = tempfile::tempfile().unwrap();
-        let header = postcard::to_allocvec(&(1_u32, FIRST)).unwrap();
+        let header = postcard::to_vec(&(1_u32, FIRST)).unwrap();
         memory.write_all_at(&[&header, encoded].concat(), 0).unwrap();
         assert_eq!(JournaledReaders::replay(&memory, FIRST), Some(table));
     }

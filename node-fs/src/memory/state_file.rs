@@ -72,7 +72,7 @@ impl<T: StateContent> StateFile<T> {
 
     /// Replaces the file.
     pub fn save(&self, content: &T) -> io::Result<()> {
-        let body = postcard::to_allocvec(content).map_err(io::Error::other)?;
+        let body = postcard::to_vec(content).map_err(io::Error::other)?;
         let format = T::FORMAT.to_le_bytes();
         replace_file(&self.path, &[&MARKER[..], &format, &Sha256::digest(&body), &body].concat())
     }
@@ -104,8 +104,7 @@ pub fn decode<T: StateContent>(bytes: &[u8]) -> Option<T> {
 
 /// Decodes postcard, and rejects trailing bytes.
 pub(crate) fn decode_exact<T: DeserializeOwned>(bytes: &[u8]) -> Option<T> {
-    let (value, rest) = postcard::take_from_bytes(bytes).ok()?;
-    rest.is_empty().then_some(value)
+    postcard::from_bytes_exact(bytes).ok()
 }
 
 #[cfg(test)]
