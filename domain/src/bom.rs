@@ -8,7 +8,7 @@ const BOM: &[u8] = b"\xef\xbb\xbf";
 /// Returns the text without a byte-order mark at its beginning.
 #[must_use]
 pub fn strip_bom(text: &[u8]) -> &[u8] {
-    text.strip_prefix(BOM).unwrap_or(text)
+    text.trim_prefix(BOM)
 }
 
 /// As [`strip_bom`], for a string.

@@ -81,7 +81,7 @@ pub enum ConstraintError {
 /// Suggests the constraint that was meant, if `text` is only missing `node.` or a second `=`.
 fn advice(text: &str, fallback: &str) -> String {
     let text = text.trim();
-    let mut corrected = format!("node.{}", text.strip_prefix("node.").unwrap_or(text));
+    let mut corrected = format!("node.{}", text.trim_prefix("node."));
     if split_at_operator(text).is_none() {
         corrected = corrected.replacen('=', "==", 1);
     }

@@ -26,7 +26,7 @@ pub fn format(cluster: ClusterId, entry: &str) -> String {
 
 /// `None` if the node belongs to another cluster, or the file is incomplete.
 pub fn entry<'a>(text: &'a str, cluster: &str) -> Option<&'a str> {
-    text.strip_prefix(cluster)?.strip_prefix(' ')?.strip_suffix('\n')
+    text.strip_prefix(cluster)?.strip_circumfix(' ', '\n')
 }
 
 #[cfg(test)]

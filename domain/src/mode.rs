@@ -69,7 +69,7 @@ impl FromStr for FileMode {
     /// read the file, and has every permission that group and others have.
     fn from_str(text: &str) -> Result<Self, ModeError> {
         let error = || ModeError::NotPermissions { text: text.chars().take(32).collect() };
-        let digits = text.strip_prefix("0o").unwrap_or(text);
+        let digits = text.trim_prefix("0o");
         // `from_str_radix` would also accept a sign, as in `+440`.
         if digits.is_empty() || !digits.bytes().all(|b| b.is_ascii_digit()) {
             return Err(error());

@@ -87,7 +87,7 @@ impl FromStr for OnRotate {
             return Err(OnRotateError::Kind(text.chars().take(80).collect()));
         };
         let name = given.to_ascii_uppercase();
-        let name = name.strip_prefix("SIG").unwrap_or(&name);
+        let name = name.trim_prefix("SIG");
         match (1..).zip(SIGNALS).find(|(_, known)| *known == name) {
             Some((number, _)) => Ok(Self::Signal(SignalName(number))),
             None => Err(OnRotateError::Signal(given.chars().take(80).collect())),

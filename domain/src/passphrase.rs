@@ -30,9 +30,7 @@ pub fn only_line(text: &[u8]) -> Result<&str, &'static str> {
 /// # Errors
 /// The reason why `text` is not a passphrase.
 pub fn whole_text(text: &[u8]) -> Result<&str, &'static str> {
-    let text = utf8(text)?;
-    let text = text.strip_suffix('\n').unwrap_or(text);
-    let text = text.strip_suffix('\r').unwrap_or(text);
+    let text = utf8(text)?.trim_suffix('\n').trim_suffix('\r');
     if text.is_empty() { Err("the passphrase is empty") } else { Ok(text) }
 }
 

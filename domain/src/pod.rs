@@ -78,7 +78,7 @@ impl PodPattern {
 fn glob_matches(pattern: &str, name: &str) -> bool {
     let Some((first, rest)) = pattern.split_once('*') else { return pattern == name };
     let (middle, last) = rest.rsplit_once('*').unwrap_or(("", rest));
-    let between = name.strip_prefix(first).and_then(|name| name.strip_suffix(last));
+    let between = name.strip_circumfix(first, last);
     between.is_some_and(|between| {
         middle.split('*').try_fold(between, |left, part| Some(left.split_once(part)?.1)).is_some()
     })

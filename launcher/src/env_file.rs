@@ -72,7 +72,7 @@ pub fn parse(file: &[u8], dialect: EnvDialect) -> Result<Vec<EnvVariable<'_>>, E
     }
     let mut parser =
         Parser { dialect, variables: Vec::new(), positions: BTreeMap::new(), expanded_bytes: 0 };
-    let mut rest = file.strip_prefix(UTF8_BOM).unwrap_or(file);
+    let mut rest = file.trim_prefix(UTF8_BOM);
     let mut line = 1;
     while !rest.is_empty() {
         let start = rest;

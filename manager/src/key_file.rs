@@ -164,7 +164,7 @@ fn ensure_replaceable(file: &Path) -> io::Result<()> {
 }
 
 fn parent_dir(file: &Path) -> &Path {
-    file.parent().filter(|dir| !dir.as_os_str().is_empty()).unwrap_or(Path::new("."))
+    file.parent().filter(|dir| !dir.is_empty()).unwrap_or(Path::new("."))
 }
 
 fn sync_parent_dir(file: &Path) -> io::Result<()> {

@@ -392,10 +392,11 @@ impl Disk {
         create_private_dir(to);
         for (path, file) in &names {
             let Ok(name) = path.strip_prefix(dir) else { continue };
-            let has_parents = name.ancestors().skip(1).all(|ancestor| {
-                ancestor.as_os_str().is_empty() || names.contains_key(&dir.join(ancestor))
-            });
-            if name.as_os_str().is_empty() || !has_parents {
+            let has_parents = name
+                .ancestors()
+                .skip(1)
+                .all(|ancestor| ancestor.is_empty() || names.contains_key(&dir.join(ancestor)));
+            if name.is_empty() || !has_parents {
                 continue;
             }
             match file {

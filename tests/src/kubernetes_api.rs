@@ -154,7 +154,7 @@ impl ApiObjects {
 }
 
 fn review(token: &str) -> Option<Value> {
-    let claims = token.strip_prefix("head.")?.strip_suffix(SIGNATURE)?.strip_suffix('.')?;
+    let claims = token.strip_circumfix("head.", SIGNATURE)?.strip_suffix('.')?;
     let claims: Value = serde_json::from_slice(&URL_SAFE_NO_PAD.decode(claims).ok()?).ok()?;
     let claim = |path| claims["kubernetes.io"].pointer(path)?.as_str();
     let username = format!(

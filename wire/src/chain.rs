@@ -29,7 +29,7 @@ impl ChainHead {
         // A forged line may carry `u64::MAX`. The next line then repeats that number, which
         // verification detects.
         let seq = self.seq.saturating_add(1);
-        let body = format!("{}{SEQ}{seq}", record.strip_suffix('}').unwrap_or(record));
+        let body = format!("{}{SEQ}{seq}", record.trim_suffix('}'));
         let head = Self { seq, hash: chain_hash(&self.hash, body.as_bytes()) };
         (format!("{body}{HASH}{}{END}", hex(&head.hash)), head)
     }

@@ -29,7 +29,7 @@ impl StackTemplates {
             for secret in secrets {
                 let name = text(&secret["SecretName"]);
                 let target = text(&secret["File"]["Name"]);
-                let short = name.strip_prefix(&format!("{stack}_")).unwrap_or(name);
+                let short = name.trim_prefix(&format!("{stack}_"));
                 if inputs.iter().any(|input| input == target) && ![name, short].contains(&target) {
                     return Err(refused(&format!(
                         "template {template}: {target:?} is a target, but Keyhole's templates \

@@ -255,7 +255,7 @@ fn remove_task(runtime: &Runtime, node: &mut ControlClient<Channel>, task: &v1::
 
 /// Finds the file that execvp would execute.
 fn find_program(program: &Path) -> Result<PathBuf, Failure> {
-    if program.as_os_str().is_empty() {
+    if program.is_empty() {
         return Err(Failure::command_not_found("the command is empty"));
     }
     if program.components().count() > 1 || program.as_os_str().as_encoded_bytes().contains(&b'/') {

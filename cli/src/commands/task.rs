@@ -156,7 +156,7 @@ impl ProcessSelection {
                 let path = std::path::absolute(path).map_err(|error| {
                     Failure::new(format!("--cgroup {}: {error}", path.display()))
                 })?;
-                let text = path.into_os_string().into_string().map_err(|path| {
+                let text = path.into_string().map_err(|path| {
                     Failure::new(format!("--cgroup {}: not UTF-8", path.to_string_lossy()))
                 })?;
                 Some(Which::Cgroup(text))

@@ -76,7 +76,7 @@ fn add_pages(command: &Command, pages: &mut Vec<Page>) {
 
 /// The section with the examples. It has the same lines as the help.
 fn examples_section(text: &str) -> String {
-    let text = text.strip_prefix("Examples:\n").unwrap_or(text);
+    let text = text.trim_prefix("Examples:\n");
     if text.is_empty() {
         return String::new();
     }

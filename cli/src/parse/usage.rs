@@ -122,7 +122,7 @@ fn single_line(text: &str) -> String {
         let (separator, part) = match part.strip_prefix("tip: ") {
             Some(tip) => ("; ", tip),
             None if part.starts_with("For more information") => continue,
-            None => (" ", part.strip_prefix("error: ").unwrap_or(part)),
+            None => (" ", part.trim_prefix("error: ")),
         };
         if !message.is_empty() {
             message.push_str(separator);

@@ -163,7 +163,7 @@ fn empty_value() -> String {
 /// do not count, because their parsers ignore the newline.
 fn has_stray_newline(value: &[u8]) -> bool {
     let Some(line) = value.strip_suffix(b"\n") else { return false };
-    let line = line.strip_suffix(b"\r").unwrap_or(line);
+    let line = line.trim_suffix(b"\r");
     // Parsing would copy parts of the value out of locked memory.
     let looks_like_json = matches!(line.trim_ascii(), [b'{', .., b'}'] | [b'[', .., b']']);
     !looks_like_json && str::from_utf8(line).is_ok_and(|text| !text.contains(char::is_control))
@@ -179,7 +179,7 @@ fn is_pipe(source: &Path) -> bool {
 
 fn trim_newline(value: &mut SecretBytes) {
     if let Some(line) = value.as_slice().strip_suffix(b"\n") {
-        let length = line.strip_suffix(b"\r").unwrap_or(line).len();
+        let length = line.trim_suffix(b"\r").len();
         value.truncate(length);
     }
 }

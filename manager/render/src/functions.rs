@@ -248,7 +248,7 @@ pub(super) fn fields(value: &[u8]) -> Option<BTreeMap<String, &RawValue>> {
 /// Writes a string unescaped, and anything else as raw JSON, so that a number keeps all its digits.
 fn field_content(json: &RawValue, out: Output<'_>) -> Result<(), ValueError> {
     let raw = json.get();
-    match raw.strip_prefix('"').and_then(|text| text.strip_suffix('"')) {
+    match raw.strip_circumfix('"', '"') {
         Some(text) => unescape(text, out)?,
         None => out(raw.as_bytes()),
     }

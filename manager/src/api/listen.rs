@@ -7,7 +7,6 @@
 mod socket;
 mod timing;
 
-use std::convert::Infallible;
 use std::future::{Future, ready};
 use std::net::SocketAddr;
 use std::sync::{Arc, Once};
@@ -193,8 +192,7 @@ pub(crate) async fn refuse_all(
 ) -> Result<(), Error> {
     let accepted = socket.accepted(ConnectionCount::default(), stop.clone());
     let status = Status::unavailable(reason);
-    let refuse =
-        service_fn(move |_| ready(Ok::<_, Infallible>(status.clone().into_http::<Body>())));
+    let refuse = service_fn(move |_| ready(Ok::<_, !>(status.clone().into_http::<Body>())));
     server(&new_request_durations())
         .serve_with_incoming_shutdown(refuse, Box::pin(accepted), stop)
         .await

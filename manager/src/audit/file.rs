@@ -74,7 +74,7 @@ impl AuditFile {
 
         let file = append_to(dir, number)?;
         let parent = match dir.parent() {
-            Some(parent) if !parent.as_os_str().is_empty() => parent,
+            Some(parent) if !parent.is_empty() => parent,
             _ => Path::new("."),
         };
         for dir in [dir, parent] {
@@ -325,8 +325,8 @@ pub fn files(dir: &Path) -> io::Result<Vec<(u32, PathBuf)>> {
 }
 
 fn file_number(name: &str) -> Option<u32> {
-    let name = name.strip_suffix(".gz").unwrap_or(name);
-    name.strip_prefix("audit-")?.strip_suffix(".jsonl")?.parse().ok()
+    let name = name.trim_suffix(".gz");
+    name.strip_circumfix("audit-", ".jsonl")?.parse().ok()
 }
 
 pub(super) fn file_name(number: u32) -> String {

@@ -68,5 +68,5 @@ fn describe(address: &str, error: &PeerError) -> String {
         return "timed out; check the network, and that the manager is running".to_owned();
     }
     let text = error.to_string();
-    text.strip_prefix(&format!("{address}: ")).unwrap_or(&text).to_owned()
+    text.trim_prefix(&format!("{address}: ")).to_owned()
 }

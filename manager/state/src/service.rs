@@ -346,10 +346,8 @@ impl State {
         // this order conflict too, so only neighbours have to be compared.
         let mut sorted: Vec<&GrantRequest> = requests.iter().collect();
         sorted.sort_by(|a, b| a.target.components().cmp(b.target.components()));
-        for pair in sorted.windows(2) {
-            if let [first, second] = pair
-                && first.target.conflicts_with(&second.target)
-            {
+        for [first, second] in sorted.array_windows() {
+            if first.target.conflicts_with(&second.target) {
                 return Err(Rejection::TargetConflict {
                     first: self.secret(first.secret)?.name.to_string(),
                     second: self.secret(second.secret)?.name.to_string(),

@@ -187,8 +187,7 @@ fn write_private(file: &Path, content: &[u8]) -> io::Result<()> {
     let linked = fs::hard_link(draft, file);
     fs::remove_file(draft)?;
     linked?;
-    let dir =
-        file.parent().filter(|parent| !parent.as_os_str().is_empty()).unwrap_or(Path::new("."));
+    let dir = file.parent().filter(|parent| !parent.is_empty()).unwrap_or(Path::new("."));
     File::open(dir)?.sync_all()
 }
 

@@ -276,9 +276,9 @@ impl TaskCgroups {
         below_root: &Path,
         allow_delegated: bool,
     ) -> Result<Self, AdoptError> {
-        let relative = below_root.strip_prefix(&root.path).unwrap_or(below_root);
+        let relative = below_root.trim_prefix(&root.path);
         let plain = |component| matches!(component, Component::Normal(_));
-        if relative.as_os_str().is_empty() || !relative.components().all(plain) {
+        if relative.is_empty() || !relative.components().all(plain) {
             return Err(CgroupError::BadName { name: below_root.to_owned() }.into());
         }
         let mut parent = root.path.clone();

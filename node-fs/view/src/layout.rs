@@ -161,8 +161,8 @@ impl Layout {
         files: &[Arc<ShownFile>],
     ) -> Result<Self, LayoutError> {
         dirs.sort_unstable_by_key(|directory| directory.ino);
-        if let Some(pair) = dirs.windows(2).find(|pair| pair[0].ino == pair[1].ino) {
-            return Err(LayoutError::Collision(pair[0].ino));
+        if let Some([dir, _]) = dirs.array_windows().find(|[dir, next]| dir.ino == next.ino) {
+            return Err(LayoutError::Collision(dir.ino));
         }
         let layout = Self { root, dirs: dirs.into() };
         if let Some(file) = files.iter().find(|file| layout.dir(file.ino).is_some()) {

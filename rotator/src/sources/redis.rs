@@ -195,7 +195,7 @@ pub(super) fn parse_admin_pairs(file: &AdminFile) -> Result<AdminLogin, &'static
 }
 
 fn unquoted(text: &str) -> &str {
-    let within = |quote| text.strip_prefix(quote)?.strip_suffix(quote);
+    let within = |quote| text.strip_circumfix(quote, quote);
     within('"').or_else(|| within('\'')).unwrap_or(text)
 }
 

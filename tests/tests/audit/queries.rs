@@ -29,7 +29,7 @@ fn wait_for_rows(cluster: &Cluster, args: &str, format: &str, expected: &[&str])
         let output = query(cluster, args, format);
         let mut lines = Vec::from_iter(output.stdout.lines().map(str::trim));
         lines.sort_unstable();
-        (output.code == 0 && lines == expected).then_some(()).ok_or(format!("{output:?}"))
+        (output.code == 0 && lines == expected).ok_or(format!("{output:?}"))
     });
 }
 
@@ -521,9 +521,7 @@ fn removed_files_and_damaged_lines_are_gaps_only_for_their_period() {
     let first = dir.join("audit-000001.jsonl.gz");
     wait::until("a compressed file", || fs::metadata(&first).map_err(|error| error.to_string()));
     let plain = first.with_extension("");
-    wait::until("only that one", || {
-        (!plain.exists()).then_some(()).ok_or_else(|| "both are there".to_owned())
-    });
+    wait::until("only that one", || (!plain.exists()).ok_or_else(|| "both are there".to_owned()));
     assert_eq!(cluster.ok(["audit", "changes"]).matches("secret.create").count(), 500);
     let whole = fs::read(&first).unwrap();
     fs::write(&first, &whole[..whole.len() / 2]).unwrap();

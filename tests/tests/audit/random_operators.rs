@@ -373,7 +373,7 @@ impl Run {
         let read = format!("\"secret\":\"tick\",\"version\":{},\"program\"", self.ticks);
         wait::until("the reads of both nodes", || {
             let count = fs::read_to_string(&file).unwrap().matches(&read).count();
-            (count >= NODES.len()).then_some(()).ok_or(format!("{count} have come"))
+            (count >= NODES.len()).ok_or(format!("{count} have come"))
         });
     }
 }

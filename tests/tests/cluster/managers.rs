@@ -755,12 +755,12 @@ fn a_leader_whose_large_packets_are_dropped_is_replaced() {
     let other = &managers[(leader + 1) % 3];
     wait::until_within(Duration::from_secs(60), "a change", || {
         let output = other.keyhole_with(["secret", "apply", "large", "-"], &[b'y'; 3000]);
-        (output.code == 0).then_some(()).ok_or(output.stderr)
+        (output.code == 0).ok_or(output.stderr)
     });
     wait::until("a report", || {
         let health = other.keyhole(["cluster", "status", "--check"]).stdout;
         assert!(!health.contains("remove"), "{health}");
-        health.contains("unreachable voting managers: 1").then_some(()).ok_or(health)
+        health.contains("unreachable voting managers: 1").ok_or(health)
     });
 }
 

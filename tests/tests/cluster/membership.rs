@@ -61,7 +61,7 @@ fn a_node_remembers_new_managers_across_a_reboot() {
     wait::until("the node to save the new address", || {
         let saved = std::fs::read(&identity).unwrap();
         let is_there = saved.windows(address.len()).any(|part| part == address.as_bytes());
-        is_there.then_some(()).ok_or_else(|| "it is not there".to_owned())
+        is_there.ok_or_else(|| "it is not there".to_owned())
     });
     wait::until("all to vote", || {
         match managers[0].ok(["manager", "ls", "--format", "{{.Role}}"]) {
@@ -187,7 +187,7 @@ fn a_manager_recovers_from_advertising_an_unreachable_address() {
     managers[moves].resume_with(&["--advertise", &nowhere]);
     wait::until("the others to call it there", || {
         let listed = managers[leads].ok(["manager", "ls", "--format", "{{.Address}}"]);
-        listed.contains(&nowhere).then_some(()).ok_or(listed)
+        listed.contains(&nowhere).ok_or(listed)
     });
     wait::until("it to be missed", || match health(&managers[leads]) {
         health if health == "ok\n" => Err(health),
@@ -214,7 +214,7 @@ fn a_node_fails_over_to_managers_that_joined_later() {
         managers.push(joined);
         wait::until("it to vote", || {
             let listed = managers[0].ok(["manager", "ls", "--format", "{{.Role}}"]);
-            (listed == "Voter\n".repeat(votes)).then_some(()).ok_or(listed)
+            (listed == "Voter\n".repeat(votes)).ok_or(listed)
         });
     }
     managers[0].stop(Signal::KILL);

@@ -127,7 +127,7 @@ impl Month {
         wait::until_within(Duration::from_secs(150), step, || {
             let status = self.shop.machine.cluster.keyhole(["status", "--check"]);
             let is_quiet = status.code == 0 && !status.stdout.contains("NO LOGIN");
-            is_quiet.then_some(()).ok_or(status.stdout)
+            is_quiet.ok_or(status.stdout)
         });
     }
 }
@@ -136,12 +136,7 @@ impl Month {
 fn wait_for_ca(cluster: &Cluster, removals: u32) {
     wait::until_within(Duration::from_secs(90), "the new root CA", || {
         let number = cluster.keyhole(["cluster", "status", "-f", "{{.CANumber}}"]).stdout;
-        number
-            .trim()
-            .parse()
-            .is_ok_and(|number: u32| number >= removals)
-            .then_some(())
-            .ok_or(number)
+        number.trim().parse().is_ok_and(|number: u32| number >= removals).ok_or(number)
     });
 }
 

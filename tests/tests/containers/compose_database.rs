@@ -129,7 +129,7 @@ impl Project {
             let user = self.request(&url, "")?;
             let log =
                 self.0.run(&format!("docker logs --since {} shop-web-1 2>&1", since.trim())).stdout;
-            log.ends_with(&user).then_some(()).ok_or(log)
+            log.ends_with(&user).ok_or(log)
         });
     }
 
@@ -150,9 +150,7 @@ impl Project {
     fn wait_for_clean_status(&self) {
         wait::until_within(STEP_TIMEOUT, "a clean status", || {
             let status = self.0.run("keyhole status --check");
-            (status.code == 0 && !status.stdout.contains("NO LOGIN"))
-                .then_some(())
-                .ok_or(status.stdout)
+            (status.code == 0 && !status.stdout.contains("NO LOGIN")).ok_or(status.stdout)
         });
     }
 }
@@ -251,7 +249,7 @@ fn up_stops_if_the_administrator_cannot_log_in_and_a_crash_keeps_the_old_passwor
     );
     wait::until_within(STEP_TIMEOUT, "the rotator's verdict", || {
         let list = machine.ok("keyhole rotator ls --format '{{.Problem}}'");
-        list.contains("is not yet healthy").then_some(()).ok_or(list)
+        list.contains("is not yet healthy").ok_or(list)
     });
     machine.ok("keyhole secret rollback --to 1 shop_db_login");
     project.wait_until_serving();
@@ -300,7 +298,7 @@ fn a_rotation_says_why_it_cannot_restart_a_container_and_then_continues() {
     let wait_for = |text: &str| {
         wait::until_within(STEP_TIMEOUT, text, || {
             let said = machine.run("cat /tmp/said").stdout;
-            said.contains(text).then_some(()).ok_or(said)
+            said.contains(text).ok_or(said)
         });
     };
     wait_for("is not restarted while its state is unknown: the node finds no Docker engine");
@@ -329,7 +327,7 @@ fn a_copied_login_stays_valid_until_the_configuration_reads_the_secret() {
     wait::until_within(STEP_TIMEOUT, "the hint for a busy application", || {
         assert_eq!(machine.ok(request), "shop_a@%");
         let problem = machine.ok("keyhole rotator ls --format '{{.Problem}}'");
-        problem.contains("has copied its first login").then_some(()).ok_or(problem)
+        problem.contains("has copied its first login").ok_or(problem)
     });
 
     let guide = include_str!("../../../docs/rotate/compose-database.md");
@@ -340,7 +338,7 @@ fn a_copied_login_stays_valid_until_the_configuration_reads_the_secret() {
     wait::until_within(STEP_TIMEOUT, "the revocation", || {
         assert_eq!(machine.ok(request), "shop_b@%");
         let old = machine.ok("keyhole rotator ls --format '{{.Old}}'");
-        old.trim().is_empty().then_some(()).ok_or(old)
+        old.trim().is_empty().ok_or(old)
     });
     project.wait_for_clean_status();
     machine.ok("grep -r secret.proven /var/lib/keyhole/manager/audit");
@@ -421,7 +419,7 @@ fn two_replicas_of_another_service_prove_nothing_for_an_idle_application() {
     project.wait_for_clean_status();
     wait::until_within(STEP_TIMEOUT, "the revocation", || {
         let old = machine.ok("keyhole rotator ls --format '{{.Old}}'");
-        old.trim().is_empty().then_some(()).ok_or(old)
+        old.trim().is_empty().ok_or(old)
     });
     project.request(&old, "").unwrap_err();
 }

@@ -64,7 +64,7 @@ fn reads_survive_rotation_restart_reload_and_worker_crashes() {
             wait::until_within(RECOVERY_TIMEOUT, "all tasks to read", || {
                 let now = reads.each_ref().map(|reads| reads.load(Ordering::Relaxed));
                 let read = before.iter().zip(now).all(|(before, now)| now >= before + 2);
-                read.then_some(()).ok_or_else(|| format!("before {before:?}, now {now:?}"))
+                read.ok_or_else(|| format!("before {before:?}, now {now:?}"))
             });
         };
         // On every kernel, the outgoing worker answers the requests that it has dequeued.

@@ -83,7 +83,7 @@ fn a_rotation_among_thousands_of_secrets_sends_under_two_kilobytes() {
         let moved = relay.bytes() - before;
         wait::until_within(TIMEOUT, "the new value in the task", || {
             let read = tasks[2].slurp(&file).map_err(|errno| format!("{errno:?}"))?;
-            (read == value).then_some(()).ok_or_else(|| "an old one".to_owned())
+            (read == value).ok_or_else(|| "an old one".to_owned())
         });
         println!("a rotation of 1 KiB among {} secrets moves {moved} bytes", services * GRANTS);
         assert!((1024..2048).contains(&moved), "{moved} bytes");

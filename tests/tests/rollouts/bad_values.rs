@@ -262,9 +262,7 @@ fn a_server_is_never_notified_of_half_a_pair() {
     server.wait();
     wait::until("the old certificate's warning", || {
         let status = status();
-        (status.contains("mismatch") && status.contains("jobs uses version 1"))
-            .then_some(())
-            .ok_or(status)
+        (status.contains("mismatch") && status.contains("jobs uses version 1")).ok_or(status)
     });
 }
 

@@ -61,7 +61,7 @@ fn a_rolling_restart_of_units_halts_at_the_first_failure() {
     systemd.ok("systemctl stop shell; : >/tmp/test/log; touch /tmp/test/log.broken; echo three | keyhole secret rotate pw -");
     wait::until_within(Duration::from_secs(90), "the turns to stop", || {
         let status = systemd.run("keyhole status --format json").stdout;
-        status.contains("the rollout is paused").then_some(()).ok_or(status)
+        status.contains("the rollout is paused").ok_or(status)
     });
     // A new worker must not proceed to the other unit.
     systemd.ok("keyhole node reload");

@@ -400,7 +400,7 @@ fn no_password_is_revoked_below_level_3() {
     assert_eq!(can_log_in(), "t");
     crate::compatibility::levels::remove_absent_manager(&shop.machine.cluster);
     wait::until_within(MINUTE, "the revocation", || {
-        (can_log_in() == "f").then_some(()).ok_or_else(|| shop.list("{{.Problem}}"))
+        (can_log_in() == "f").ok_or_else(|| shop.list("{{.Problem}}"))
     });
 }
 
@@ -431,7 +431,7 @@ fn an_open_session_keeps_no_password_alive_but_a_copy_does() {
     // The idle pool has given no proof of its own.
     wait::until_within(MINUTE, "the wait for the pool", || {
         let status = cluster.keyhole(["status", "--format", "json"]).stdout;
-        status.contains("not every service is known to log in").then_some(()).ok_or(status)
+        status.contains("not every service is known to log in").ok_or(status)
     });
     let files = ["--file", &shop.at("rotator.toml"), "--operator", &shop.at("rotator.operator")];
     shop.machine.node.ok(["rotator", "check", "--confirm", "db"].into_iter().chain(files));
@@ -439,7 +439,7 @@ fn an_open_session_keeps_no_password_alive_but_a_copy_does() {
     wait::until_within(MINUTE, "the end of the old password", || {
         let has_ended =
             shop.as_admin("SELECT rolcanlogin FROM pg_roles WHERE rolname = 'shop_a'") == "f";
-        has_ended.then_some(()).ok_or_else(|| shop.list("{{.Problem}}"))
+        has_ended.ok_or_else(|| shop.list("{{.Problem}}"))
     });
     assert_eq!(sessions(), "1");
 }
@@ -622,7 +622,7 @@ fn status_shows_the_login_of_the_old_role_until_it_is_revoked() {
     let _rotator = shop.rotator();
     let is_named = || {
         let status = shop.machine.cluster.keyhole(["status", "--format", "json"]).stdout;
-        status.contains("the old role shop can log in").then_some(()).ok_or(status)
+        status.contains("the old role shop can log in").ok_or(status)
     };
     wait::until("the reminder", is_named);
     let again = add(&["--like=shop"]);

@@ -313,7 +313,7 @@ fn stderr_of_external_programs_is_shown_only_by_check() {
     wait::until("a diagnosis for each section", || {
         let problems = shop.run_rotator(&["ls", "--format", "{{.Problem}}"]).stdout;
         let diagnosed = problems.matches("(exit status: 7): connection refused").count();
-        (diagnosed == sections.len()).then_some(()).ok_or(problems)
+        (diagnosed == sections.len()).ok_or(problems)
     });
     shop.assert_nowhere(QUOTED);
     let checked = shop.run_rotator(&["check"]);

@@ -322,9 +322,7 @@ fn a_key_is_not_used_unless_the_program_can_unwrap_it() {
         cluster.ok(["cluster", "unlock-key", "--rotate"]);
         wait::until("the status", || {
             let told = cluster.keyhole(["status", "--format", "json"]).stdout;
-            (told.contains("auto-unlock would fail") && told.contains(reason))
-                .then_some(())
-                .ok_or(told)
+            (told.contains("auto-unlock would fail") && told.contains(reason)).ok_or(told)
         });
         cluster.restart(Signal::KILL);
     }
@@ -344,7 +342,7 @@ fn a_lost_wrapped_key_is_rewritten_and_a_missing_program_is_reported() {
     fs::remove_file(cluster.data().join("wrapped-key-1")).unwrap();
     wait::until("a new wrapped key", || {
         let size = fs::metadata(cluster.data().join("wrapped-key-1")).map_or(0, |file| file.len());
-        (size > 0).then_some(()).ok_or(String::new())
+        (size > 0).ok_or(String::new())
     });
     cluster.restart(Signal::KILL);
 
@@ -352,7 +350,7 @@ fn a_lost_wrapped_key_is_rewritten_and_a_missing_program_is_reported() {
     let _manual = cluster.join();
     wait::until("the note", || {
         let status = cluster.keyhole(["status"]).stdout;
-        status.contains("MANUAL START").then_some(()).ok_or(status)
+        status.contains("MANUAL START").ok_or(status)
     });
 }
 
@@ -403,7 +401,7 @@ fn a_restore_keeps_autolock_or_reports_that_it_is_off() {
     let note_becomes = |cluster: &Cluster, is_wanted: bool| {
         wait::until("the note", || {
             let status = cluster.keyhole(["status"]).stdout;
-            (status.contains("KEY FILE") == is_wanted).then_some(()).ok_or(status)
+            (status.contains("KEY FILE") == is_wanted).ok_or(status)
         });
     };
     note_becomes(&cluster, true);
@@ -423,6 +421,6 @@ fn a_locked_manager_is_not_described_as_stopped() {
         let status = managers[0].keyhole(["status", "--format", "json"]).stdout;
         let trouble = managers[0].keyhole(["manager", "ls", "--format", "{{.Trouble}}"]).stdout;
         let is_said = status.contains("be locked") && trouble.contains("is waiting to be unlocked");
-        is_said.then_some(()).ok_or(status + &trouble)
+        is_said.ok_or(status + &trouble)
     });
 }

@@ -271,7 +271,7 @@ impl Run {
                 "all is current:\n{}",
                 self.transcript.join("\n")
             );
-            reports_no_holder.then_some(()).ok_or_else(String::new)
+            reports_no_holder.ok_or_else(String::new)
         });
     }
 }

@@ -48,9 +48,7 @@ impl Fixture {
             let mut counts = text.lines().filter(|line| line.starts_with("keyhole_problems{"));
             let wait_until_healthy =
                 output.code == 0 && output.stdout.ends_with("Nothing needs you\n");
-            (wait_until_healthy && counts.all(|line| line.ends_with(" 0")))
-                .then_some(())
-                .ok_or(output.stdout)
+            (wait_until_healthy && counts.all(|line| line.ends_with(" 0"))).ok_or(output.stdout)
         });
     }
 
@@ -301,7 +299,7 @@ fn reports_missing_and_locked_managers() {
     let mut manager = Cluster::start_with(Default::default(), &["--metrics", &metrics.to_string()]);
     manager.ok(["cluster", "update", "--autolock=true"]);
     wait::until("the store to be under the unlock key", || {
-        (!manager.data().join("kek").exists()).then_some(()).ok_or_else(String::new)
+        (!manager.data().join("kek").exists()).ok_or_else(String::new)
     });
     manager.stop(Signal::TERM);
     manager.resume_locked();

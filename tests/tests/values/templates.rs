@@ -345,7 +345,6 @@ fn a_program_gets_its_variables_and_is_only_reported_if_nothing_would_restart_it
         let status = machine.cluster.keyhole(["status", "--format", "json"]).stdout;
         (status.contains("neither a systemd unit nor a container")
             && status.contains("still_in_use"))
-        .then_some(())
         .ok_or(status)
     });
     assert_eq!(app.exit_status(), None);

@@ -21,7 +21,7 @@ fn write_project(shop: &ComposeProject, mut web: Value, secrets: Value) {
 fn wait_for_log(shop: &ComposeProject, expected: &str) {
     wait::until("the application's output", || {
         let log = shop.docker.ok(["logs", "shop-web-1"]);
-        (log == expected).then_some(()).ok_or(log)
+        (log == expected).ok_or(log)
     });
 }
 

@@ -13,7 +13,7 @@ pub struct Label {
 }
 
 impl FromStr for Label {
-    type Err = std::convert::Infallible;
+    type Err = !;
 
     fn from_str(text: &str) -> Result<Self, Self::Err> {
         let (key, value) = text.split_once('=').unwrap_or((text, ""));

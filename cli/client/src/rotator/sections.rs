@@ -41,7 +41,7 @@ pub fn create_parent(file: &Path) -> Result<(), Failure> {
 
 /// Creates a directory and its missing ancestors one at a time, so that each gets mode 0755.
 pub fn create_directory(path: &Path) -> Result<(), Failure> {
-    if path.as_os_str().is_empty() || path.exists() {
+    if path.is_empty() || path.exists() {
         return Ok(());
     }
     if let Some(parent) = path.parent() {

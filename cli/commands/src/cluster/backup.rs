@@ -245,7 +245,7 @@ impl AtomicFile {
 }
 
 fn parent_dir(destination: &Path) -> &Path {
-    let dir = destination.parent().filter(|dir| !dir.as_os_str().is_empty());
+    let dir = destination.parent().filter(|dir| !dir.is_empty());
     dir.unwrap_or(Path::new("."))
 }
 

@@ -137,7 +137,7 @@ impl SecretRollbackArgs {
 
 /// Also accepts `v1`, as the audit log prints it.
 fn parse_version(text: &str) -> Result<u64, &'static str> {
-    match text.strip_prefix('v').unwrap_or(text).parse() {
+    match text.trim_prefix('v').parse() {
         Ok(version @ 1..) => Ok(version),
         _ => Err("it must be a number from 'keyhole secret history'"),
     }

@@ -152,7 +152,7 @@ fn headline(status: &v1::SecretDelivery, fallen_back: &FallenBack) -> String {
     match Vec::from_iter(older)[..] {
         [] => {
             let summary = readers::summary(status);
-            summary.strip_prefix(&format!("{}: ", status.name)).unwrap_or(&summary).to_owned()
+            summary.trim_prefix(&format!("{}: ", status.name)).to_owned()
         }
         [(service, older)] => {
             format!(

@@ -3,7 +3,6 @@
 //! Invariant: without the token, a caller gets only the empty frame of a page, its scripts and its
 //! styles. The token is not a cookie, because a browser would send that to all ports of 127.0.0.1.
 
-use std::convert::Infallible;
 use std::net::Ipv4Addr;
 use std::sync::Arc;
 use std::time::Duration;
@@ -208,7 +207,7 @@ impl Site {
         let updates =
             stream::unfold(page, |mut page| async move { Some((page.next_update().await, page)) });
         let heartbeats = stream::repeat(HEARTBEAT_INTERVAL).then(sleep).map(|()| "\n".to_owned());
-        Body::from_stream(stream::select(updates, heartbeats).map(Ok::<_, Infallible>))
+        Body::from_stream(stream::select(updates, heartbeats).map(Ok::<_, !>))
     }
 }
 

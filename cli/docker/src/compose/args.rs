@@ -131,7 +131,7 @@ impl ComposeArgs {
 fn split_option(arg: &str) -> (String, Option<String>) {
     for (short, long) in [("-f", FILE), ("-p", PROJECT)] {
         if let Some(value) = arg.strip_prefix(short) {
-            let value = value.strip_prefix('=').unwrap_or(value);
+            let value = value.trim_prefix('=');
             return (long.to_owned(), (!value.is_empty()).then(|| value.to_owned()));
         }
     }

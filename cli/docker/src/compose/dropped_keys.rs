@@ -83,7 +83,7 @@ fn lost_keys<'a>(
 fn file_of(entry: &Value) -> (&str, &str) {
     let source = text(entry.get("source").unwrap_or(entry));
     let target = entry["target"].as_str().unwrap_or(source);
-    (source, target.strip_prefix("/run/secrets/").unwrap_or(target))
+    (source, target.trim_prefix("/run/secrets/"))
 }
 
 /// The path of the first declared key that the resolved project lacks.

@@ -58,7 +58,7 @@ impl OperatorSocket {
         let io_error = |doing| {
             move |source| SocketError::Io { doing, path: path.display().to_string(), source }
         };
-        if let Some(dir) = path.parent().filter(|dir| !dir.as_os_str().is_empty()) {
+        if let Some(dir) = path.parent().filter(|dir| !dir.is_empty()) {
             let created = DirBuilder::new().recursive(true).mode(0o755).create(dir);
             created.map_err(io_error("create the directory for"))?;
         }

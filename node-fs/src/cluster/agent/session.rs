@@ -6,7 +6,6 @@
 //! stream opens, changes wait, normally for a few milliseconds. Invariant: the node leaves a
 //! working stream only when the next one is open.
 
-use std::convert::Infallible;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
@@ -144,7 +143,7 @@ impl Agent {
         &mut self,
         current_addr: &mut String,
         served: &mut bool,
-    ) -> Result<Infallible, AgentError> {
+    ) -> Result<!, AgentError> {
         let connected = self.connector(vec![current_addr.clone()]).run().await?;
         let mut link = self.open(connected, OPEN_TIMEOUT).await?;
         self.on_stream_open(&link.addr);

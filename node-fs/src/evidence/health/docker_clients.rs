@@ -29,8 +29,7 @@ impl DockerClient {
             b"keyhole\n" if is_keyhole_docker(pid, sockets) => {
                 let records =
                     processes::descriptors(pid).ok()?.flatten().filter_map(|(_, path)| {
-                        let name =
-                            path.to_str()?.strip_prefix("/memfd:")?.strip_suffix(" (deleted)")?;
+                        let name = path.to_str()?.strip_circumfix("/memfd:", " (deleted)")?;
                         name.strip_prefix(FOREGROUND_PREFIX).map(str::to_owned)
                     });
                 Some(Self::Keyhole(records.collect()))

@@ -110,7 +110,7 @@ impl CgroupPath {
         // systemd escapes a name that could collide with a file of the kernel, as in `_cpu.service`.
         let is_unit = |path: &str| {
             let name = path.rsplit('/').next().unwrap_or_default();
-            name.strip_prefix('_').unwrap_or(name) == unit
+            name.trim_prefix('_') == unit
         };
         let found = self.ancestors().take(2).find(|path| is_unit(path));
         found.map_or_else(|| self.clone(), |path| Self(path.to_owned()))

@@ -129,7 +129,7 @@ fn parse_pod(below: &[&str]) -> Result<Option<Runtime>, IdentifyError> {
     };
     let (pod, container) = match pod.strip_suffix(".slice") {
         Some(slice) => {
-            let uid = slice.strip_prefix("kubepods-").unwrap_or(slice);
+            let uid = slice.trim_prefix("kubepods-");
             let uid = ["besteffort-", "burstable-"]
                 .iter()
                 .find_map(|c| uid.strip_prefix(c))
@@ -194,7 +194,7 @@ fn parse_lxc(top: &str) -> Result<Runtime, IdentifyError> {
 /// Reads the path below a user's service manager, which runs rootless containers and the user's own
 /// units.
 fn parse_user_unit(manager: &str, below: &[&str]) -> Result<Option<Runtime>, IdentifyError> {
-    let uid = manager.strip_prefix("user@").and_then(|rest| rest.strip_suffix(".service"));
+    let uid = manager.strip_circumfix("user@", ".service");
     let user = uid.and_then(|uid| uid.parse().ok()).ok_or_else(|| bad_id(manager, "uid"))?;
     let Some(name) = below.iter().find(|part| !part.ends_with(".slice")) else {
         return Ok(None);

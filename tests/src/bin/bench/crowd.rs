@@ -3,7 +3,6 @@
 //!
 //! Invariant: the real node's [`Failover`] decides whom a node calls, when, and with which timeouts.
 
-use std::convert::Infallible;
 use std::sync::{Arc, Mutex};
 use std::time::{Duration, Instant};
 
@@ -132,7 +131,7 @@ impl SimulatedNode {
         self.open(self.current.clone(), OPEN_TIMEOUT).await
     }
 
-    async fn run_session(&mut self, open: Option<Link>) -> Result<Infallible> {
+    async fn run_session(&mut self, open: Option<Link>) -> Result<!> {
         let mut link = match open {
             Some(link) => link,
             None => self.connect().await?,
