@@ -16,6 +16,7 @@ use crate::network::free_address;
 
 /// The last part of each token that this server accepts.
 pub const SIGNATURE: &str = "signed";
+const TOKEN_REVIEW: &str = "POST /apis/authentication.k8s.io/v1/tokenreviews";
 
 /// What the server knows.
 #[derive(Debug, Default)]
@@ -27,6 +28,8 @@ pub struct ApiObjects {
     pub daemon_set_status: Value,
     /// Whether the server refuses each call.
     pub is_forbidden: bool,
+    /// Whether the server closes the connection of the next token review, instead of answering.
+    pub drops_next_review: bool,
 }
 
 /// A server that runs until the test ends.
@@ -76,9 +79,12 @@ impl KubernetesApi {
         let objects = Arc::<Mutex<ApiObjects>>::default();
         let served = objects.clone();
         std::thread::spawn(move || {
+            // A client's pool may hold a connection without using it, which must not block the others.
             for stream in listener.incoming().flatten() {
-                // A manager may be killed in the middle of a call.
-                let _killed = serve(stream, tls.clone(), &served);
+                let tls = tls.clone();
+                let served = served.clone();
+                // Errors are ignored, because a manager may be killed in the middle of a call.
+                std::thread::spawn(move || serve(stream, tls, &served));
             }
         });
         Self { address, account: account.to_owned(), objects }
@@ -103,28 +109,37 @@ impl KubernetesApi {
     }
 }
 
+/// Answers calls until the client closes the connection.
 fn serve(stream: TcpStream, tls: Arc<ServerConfig>, objects: &Mutex<ApiObjects>) -> io::Result<()> {
     let connection = ServerConnection::new(tls).map_err(io::Error::other)?;
     let mut stream = BufReader::new(StreamOwned::new(connection, stream));
-    let lines = stream.by_ref().lines().map_while(Result::ok);
-    let head: Vec<String> = lines.take_while(|line| !line.is_empty()).collect();
-    let length = head.iter().find_map(|line| line.strip_prefix("content-length: ")?.parse().ok());
-    let mut body = vec![0; length.unwrap_or(0)];
-    stream.read_exact(&mut body)?;
-    let call = head.first().map_or("", |line| line.trim_end_matches(" HTTP/1.1"));
-    let body = serde_json::from_slice(&body).unwrap_or_default();
-    let (status, answer) = objects.lock().unwrap().answer(call, body);
-    let answer = answer.to_string();
-    let stream = stream.get_mut();
-    write!(stream, "HTTP/1.1 {status} \r\ncontent-length: {}\r\n\r\n{answer}", answer.len())?;
-    stream.flush()
+    loop {
+        let lines = stream.by_ref().lines().map_while(Result::ok);
+        let head: Vec<String> = lines.take_while(|line| !line.is_empty()).collect();
+        let Some(first_line) = head.first() else { return Ok(()) };
+        let call = first_line.trim_end_matches(" HTTP/1.1");
+        let length =
+            head.iter().find_map(|line| line.strip_prefix("content-length: ")?.parse().ok());
+        let mut body = vec![0; length.unwrap_or(0)];
+        stream.read_exact(&mut body)?;
+        let body = serde_json::from_slice(&body).unwrap_or_default();
+        if call == TOKEN_REVIEW && std::mem::take(&mut objects.lock().unwrap().drops_next_review) {
+            return Ok(());
+        }
+        let (status, answer) = objects.lock().unwrap().answer(call, body);
+        let answer = answer.to_string();
+        let response =
+            format!("HTTP/1.1 {status} \r\ncontent-length: {}\r\n\r\n{answer}", answer.len());
+        stream.get_mut().write_all(response.as_bytes())?;
+        stream.get_mut().flush()?;
+    }
 }
 
 impl ApiObjects {
     fn answer(&mut self, call: &str, body: Value) -> (u16, Value) {
         match call {
             _ if self.is_forbidden => (403, json!({"message": "the role lacks this verb"})),
-            "POST /apis/authentication.k8s.io/v1/tokenreviews" => {
+            TOKEN_REVIEW => {
                 let status = body["spec"]["token"].as_str().and_then(review);
                 (201, json!({"status": status.unwrap_or(json!({"error": "invalid signature"}))}))
             }

@@ -518,6 +518,12 @@ fn a_pod_logs_in_as_the_operator_of_its_service_account() {
     let own = token("ci/deploy", "1", "one");
     assert_eq!(as_pod(&own, "secret ls --format {{.Name}}").unwrap(), "pw\n");
     assert!(!cluster.keyhole(["status"]).stdout.contains("operator"));
+
+    // The API server may close an idle connection just as a call uses it, so the manager repeats the call.
+    kubelet.api.objects().drops_next_review = true;
+    as_pod(&own, "secret ls").unwrap();
+    assert!(!kubelet.api.objects().drops_next_review, "no token was reviewed");
+
     for (token, words, why) in [
         (&own, "service rm --force web", "auditor"),
         (&own.replace(SIGNATURE, "forged"), "secret ls", "does not accept the token"),
