@@ -48,6 +48,15 @@ pub(crate) struct Reconciler<'a> {
 #[derive(Debug, Default)]
 pub(crate) struct ServicesSnapshot(BTreeMap<String, Option<v1::SpecInfo>>);
 
+/// The manager's answer to whether the windows of a request would cut a running program off.
+#[derive(Debug)]
+pub(crate) enum WindowCheck {
+    Passed,
+    Refused(Failure),
+    /// The update itself has to check them.
+    Unchecked,
+}
+
 impl<'a> Reconciler<'a> {
     /// Connects for a Swarm.
     pub(crate) async fn connect(session: &'a DockerSession) -> Result<Self, Failure> {
@@ -111,21 +120,25 @@ impl<'a> Reconciler<'a> {
         }
     }
 
-    /// The manager's refusal, if this request has a window that would cut a running program off. Changes
-    /// nothing.
-    pub(crate) async fn window_refusal(
+    /// Asks the manager about the windows of this request. Changes nothing.
+    pub(crate) async fn check_windows(
         &mut self,
         request: &DockerRequest,
-    ) -> Result<Option<Failure>, Failure> {
+    ) -> Result<WindowCheck, Failure> {
         let facts = self.facts_for(request).await?;
         let steps = plan::plan(request, &facts).map_err(|refusal| refused(&refusal.0))?;
         let present = facts.services.values();
         let services =
             present.filter_map(|found| plan::with_planned_windows(found, &steps)).collect();
         let dry_run = v1::ApplyServicesRequest { services, dry_run: true, ..Default::default() };
-        // The update itself reports any other error.
-        let error = self.manager.api.apply_services(dry_run).await.err();
-        Ok(error.filter(|status| status.code() == Code::FailedPrecondition).map(Failure::from))
+        Ok(match self.manager.api.apply_services(dry_run).await {
+            Ok(_) => WindowCheck::Passed,
+            Err(status) if status.code() == Code::FailedPrecondition => {
+                WindowCheck::Refused(status.into())
+            }
+            // The update itself reports any other error.
+            Err(_) => WindowCheck::Unchecked,
+        })
     }
 
     /// Warns if a rotated secret has a loopback address, which a new container cannot use.

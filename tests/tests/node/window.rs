@@ -56,6 +56,12 @@ fn a_deployment_can_replace_a_program_that_rereads_and_add_a_window() {
 
 #[test]
 #[ignore = "needs root"]
+fn rereads_after_a_deployments_check_do_not_fail_the_deployment() {
+    run_script(include_str!("../../fixtures/window/rules.sh"), "races", true);
+}
+
+#[test]
+#[ignore = "needs root"]
 fn faults_of_the_node_neither_open_nor_shorten_a_window() {
     run_script(include_str!("../../fixtures/window/rules.sh"), "faults", true);
 }

@@ -1,6 +1,6 @@
 //! Creates a project's secrets and services in Keyhole before its containers, and removes them afterwards.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 
 use keyhole_proto::v1;
 use keyhole_terminal::failure::Failure;
@@ -28,7 +28,7 @@ use crate::plan::{
     WantedSecret, WantedService,
 };
 use crate::program::MemoryFile;
-use crate::reconcile::{Reconciler, SecretValues, ServicesSnapshot};
+use crate::reconcile::{Reconciler, SecretValues, ServicesSnapshot, WindowCheck};
 use crate::record::WantedFile;
 use crate::retire::{remove_volumes, retire, retire_unused, volumes};
 use crate::session::DockerSession;
@@ -176,6 +176,7 @@ impl ComposeProject {
         let mut stages = BTreeMap::new();
         let mut services = Vec::new();
         let mut values = SecretValues::new();
+        let mut passed_check = BTreeSet::new();
         for name in names {
             let Some(service) = self.model.service(name)? else { continue };
             if awaits_database(session, service).await? {
@@ -190,8 +191,18 @@ impl ComposeProject {
                 ContainerStage::Undecided
             } else if is_run {
                 ContainerStage::Replacing
-            } else if is_running && self.postpone_window(session, name, service).await? {
-                ContainerStage::Undecided
+            } else if is_running {
+                match self.check_windows(session, service).await? {
+                    WindowCheck::Passed => {
+                        passed_check.insert(&service.name_in_keyhole);
+                        ContainerStage::Replaced
+                    }
+                    WindowCheck::Refused(refusal) => {
+                        self.postpone_window(name, refusal).await?;
+                        ContainerStage::Undecided
+                    }
+                    WindowCheck::Unchecked => ContainerStage::Replaced,
+                }
             } else {
                 ContainerStage::Replaced
             };
@@ -219,35 +230,43 @@ impl ComposeProject {
 
         if !services.is_empty() {
             let trigger = if is_run { UpdateTrigger::OneOff } else { UpdateTrigger::Deploy };
-            let request = self.request(&services, trigger)?;
+            let mut request = self.request(&services, trigger)?;
+            // A second check could count one more open, and refuse a container that is about to be replaced.
+            for service in &mut request.services {
+                if passed_check.contains(&service.name) {
+                    service.force_windows();
+                }
+            }
             Reconciler::for_project(session).await?.reconcile(&request, &values).await?;
         }
         self.stages.lock().await.extend(stages);
         Ok(())
     }
 
-    /// Returns whether a service's changes have to wait, because a new window would cut off its running
-    /// containers. This comes before any new value, which would erase the record of their reads.
-    async fn postpone_window(
+    /// Checks whether a new window would cut off a service's running containers. This comes before any
+    /// new value, which would erase the record of their reads.
+    async fn check_windows(
         &self,
         session: &DockerSession,
-        name: &str,
         service: &ComposeService,
-    ) -> Result<bool, Failure> {
+    ) -> Result<WindowCheck, Failure> {
         if !service.record.files.iter().any(WantedFile::has_window) {
-            return Ok(false);
+            return Ok(WindowCheck::Unchecked);
         }
         let request =
             self.request(&[(service, ContainerStage::Replaced)], UpdateTrigger::Deploy)?;
-        let mut reconciler = Reconciler::for_project(session).await?;
-        let Some(refusal) = reconciler.window_refusal(&request).await? else { return Ok(false) };
+        Reconciler::for_project(session).await?.check_windows(&request).await
+    }
+
+    /// Keeps the refusal of a service's window until it is known whether its containers are replaced.
+    async fn postpone_window(&self, name: &str, refusal: Failure) -> Result<(), Failure> {
         // An attached command has no end at which it could refuse the window after all.
         if !self.resolver.command_line.is_detached_up() {
             let advice = "if this deployment replaces the program, use 'up -d'";
             return Err(refusal.with_details([advice.to_owned()]));
         }
         self.refused_windows.lock().await.insert(name.to_owned(), refusal);
-        Ok(true)
+        Ok(())
     }
 
     /// Fails if Docker Compose has kept a container that a new window would cut off.
@@ -285,8 +304,7 @@ impl ComposeProject {
         let mut refused_windows = self.refused_windows.lock().await;
         if is_replacement(labels) {
             // How the old program reads its files says nothing about the new one.
-            let files = request.services.iter_mut().flat_map(|service| &mut service.wanted.files);
-            files.for_each(|file| file.force_window = true);
+            request.services.iter_mut().for_each(WantedService::force_windows);
             if refused_windows.remove(name).is_some() {
                 session.note(&format!(
                     "The old containers of {name} kept opening a file that now has a window. If \

@@ -81,6 +81,13 @@ pub(crate) struct WantedService {
     pub(crate) stage: ContainerStage,
 }
 
+impl WantedService {
+    /// Makes the manager skip its check of new windows.
+    pub(crate) fn force_windows(&mut self) {
+        self.wanted.files.iter_mut().for_each(|file| file.force_window = true);
+    }
+}
+
 /// Docker's progress in replacing the containers of a service.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum ContainerStage {
