@@ -1,11 +1,11 @@
-//! Components that the pages share. `html!` escapes all text, and nothing here uses `PreEscaped`.
+//! Components that the pages share. `html!` escapes all text, and nothing here bypasses that.
 
 use std::collections::BTreeMap;
 
 use keyhole_proto::v1;
 use keyhole_terminal::render::timestamp::TemplateTime;
 use keyhole_terminal::text::time;
-use maud::{DOCTYPE, Markup, Render, html};
+use maud::{DOCTYPE, Html, Output, ToHtml, html};
 
 use super::route::{ObjectKind, Query, Route};
 
@@ -16,7 +16,7 @@ pub(super) const MAX_ROWS: usize = 200;
 /// by the first `data-key` in it.
 pub(super) struct Page {
     pub(super) title: String,
-    pub(super) sections: Vec<Markup>,
+    pub(super) sections: Vec<Html>,
 }
 
 /// How much attention a state needs, worst first. Each has a sign of its own, beside its colour.
@@ -44,7 +44,7 @@ pub(super) struct Badge {
     text: String,
 }
 
-pub(super) fn ago(at: u64, now: u64) -> Markup {
+pub(super) fn ago(at: u64, now: u64) -> Html {
     html! { time datetime=(timestamp(at)) title=(timestamp(at)) { (time::ago(at, now).to_lowercase()) } }
 }
 
@@ -55,7 +55,7 @@ pub(super) fn timestamp(at: u64) -> String {
 }
 
 /// The page without its data. It is served without authentication.
-pub(super) fn frame(route: &Route, query: &Query) -> Markup {
+pub(super) fn frame(route: &Route, query: &Query) -> Html {
     let tab = |path: &str, title: &str, is_open: bool| html! { a href=(path) aria-current=[is_open.then_some("page")] { (title) } };
     html! {
         (DOCTYPE)
@@ -101,8 +101,8 @@ pub(super) fn checking() -> Badge {
     badge(Tone::Plain, "checking")
 }
 
-impl Render for Badge {
-    fn render(&self) -> Markup {
+impl ToHtml for Badge {
+    fn append_html_to(&self, output: &mut Output) {
         let (class, sign) = match self.tone {
             Tone::Critical => ("critical", "✕"),
             Tone::Warning => ("warning", "!"),
@@ -111,26 +111,28 @@ impl Render for Badge {
             Tone::Plain => ("plain", "○"),
             Tone::Good => ("good", "✓"),
         };
-        html! { span.state.(class) { span.sign aria-hidden="true" { (sign) } (self.text) } }
+        let badge =
+            html! { span.state.(class) { span.sign aria-hidden="true" { (sign) } (self.text) } };
+        output.push(badge);
     }
 }
 
 /// A cell that identifies its row across updates.
-pub(super) fn keyed(key: impl Render, content: impl Render) -> Markup {
+pub(super) fn keyed(key: impl ToHtml, content: impl ToHtml) -> Html {
     html! { span data-key=(key) { (content) } }
 }
 
-pub(super) fn link(kind: ObjectKind, name: &str) -> Markup {
+pub(super) fn link(kind: ObjectKind, name: &str) -> Html {
     html! { a href=(kind.path(name)) { (name) } }
 }
 
 /// Links to a node by its id, because two nodes can have one name.
-pub(super) fn node_link(id: &str, hostname: &str) -> Markup {
+pub(super) fn node_link(id: &str, hostname: &str) -> Html {
     html! { a href=(ObjectKind::Node.path(id)) { (hostname) } }
 }
 
 /// The first few of these names.
-pub(super) fn links(kind: ObjectKind, names: &[String]) -> Markup {
+pub(super) fn links(kind: ObjectKind, names: &[String]) -> Html {
     const SHOWN: usize = 4;
     html! {
         @for (index, name) in names.iter().take(SHOWN).enumerate() { @if index > 0 { ", " } (link(kind, name)) }
@@ -140,7 +142,7 @@ pub(super) fn links(kind: ObjectKind, names: &[String]) -> Markup {
 }
 
 /// Each label links to the list of the objects that have it.
-pub(super) fn labels(kind: ObjectKind, labels: &BTreeMap<String, String>) -> Markup {
+pub(super) fn labels(kind: ObjectKind, labels: &BTreeMap<String, String>) -> Html {
     html! {
         @for (key, value) in labels {
             @let label = format!("{key}={value}");
@@ -153,12 +155,12 @@ pub(super) fn labels(kind: ObjectKind, labels: &BTreeMap<String, String>) -> Mar
 }
 
 /// A shell command with a copy button.
-pub(super) fn command(text: &str) -> Markup {
+pub(super) fn command(text: &str) -> Html {
     html! { span.command { code { (text) } button type="button" data-copy=(text) aria-label={ "Copy " (text) } { "Copy" } } }
 }
 
 /// The header of an object's page. It links to the history with the query `filter=key`.
-pub(super) fn heading(filter: &str, key: &str, name: &str, facts: &Markup) -> Markup {
+pub(super) fn heading(filter: &str, key: &str, name: &str, facts: &Html) -> Html {
     html! {
         p.kind { (filter) }
         div.title { h1 { (name) } a.button href=(Query::default().link("/history", filter, key)) { "History" } }
@@ -169,9 +171,9 @@ pub(super) fn heading(filter: &str, key: &str, name: &str, facts: &Markup) -> Ma
 /// A table, or the sentence `empty`. On a narrow screen, each cell has its heading beside it.
 pub(super) fn table<const N: usize>(
     headings: [&str; N],
-    rows: impl ExactSizeIterator<Item = [Markup; N]>,
-    empty: &Markup,
-) -> Markup {
+    rows: impl ExactSizeIterator<Item = [Html; N]>,
+    empty: &Html,
+) -> Html {
     let count = rows.len();
     html! {
         @if count == 0 {
@@ -190,11 +192,11 @@ pub(super) fn table<const N: usize>(
     }
 }
 
-pub(super) fn text(text: impl std::fmt::Display) -> Markup {
+pub(super) fn text(text: impl std::fmt::Display) -> Html {
     html! { (text.to_string()) }
 }
 
-pub(super) fn node_state(node: &v1::NodeInfo, now: u64) -> Markup {
+pub(super) fn node_state(node: &v1::NodeInfo, now: u64) -> Html {
     html! {
         @match (node.connected, node.availability()) {
             _ if node.lapses_at.is_some() => (badge(Tone::Plain, "expired, can return")),
@@ -207,12 +209,12 @@ pub(super) fn node_state(node: &v1::NodeInfo, now: u64) -> Markup {
 }
 
 /// `at` is 0 if unknown.
-pub(super) fn last_seen(at: u64, now: u64) -> Markup {
+pub(super) fn last_seen(at: u64, now: u64) -> Html {
     html! { @if at != 0 { span.quiet { ", last seen " (ago(at, now)) } } }
 }
 
 /// The expiry date of a version, if it has one.
-pub(super) fn expiry(version: &v1::VersionInfo, now: u64) -> Markup {
+pub(super) fn expiry(version: &v1::VersionInfo, now: u64) -> Html {
     let at = version.expires_at;
     html! {
         @if at != 0 {

@@ -7,7 +7,7 @@ use std::collections::BTreeSet;
 use keyhole_proto::v1::{self, AuditKind};
 use keyhole_terminal::failure::Failure;
 use keyhole_terminal::text::time;
-use maud::{Markup, html};
+use maud::{Html, html};
 use serde::Serialize;
 use tonic::{Code, Status};
 
@@ -159,7 +159,7 @@ pub(super) async fn page(ctx: &mut PageContext<'_>) -> Result<Page, Failure> {
     Ok(Page { title: "History".to_owned(), sections: vec![form, events] })
 }
 
-fn event_row(event: &Event, now: u64) -> [Markup; 4] {
+fn event_row(event: &Event, now: u64) -> [Html; 4] {
     let description = html! {
         @if event.action == "read" {
             (link(ObjectKind::Secret, &event.secret)) " in " (link(ObjectKind::Service, &event.service)) " on " (node_link(&event.node_id, &event.node)) ", "
@@ -178,7 +178,7 @@ fn event_row(event: &Event, now: u64) -> [Markup; 4] {
     ]
 }
 
-fn events(timeline: &Timeline, query: &Query, now: u64) -> Markup {
+fn events(timeline: &Timeline, query: &Query, now: u64) -> Html {
     let (reads, changes): (Vec<_>, Vec<_>) =
         timeline.events.iter().partition(|event| event.action == "read");
     html! {
@@ -191,7 +191,7 @@ fn events(timeline: &Timeline, query: &Query, now: u64) -> Markup {
 }
 
 /// `key` is the query's parameter with the number of the page.
-fn paged_table(events: &[&Event], key: &str, query: &Query, now: u64) -> Markup {
+fn paged_table(events: &[&Event], key: &str, query: &Query, now: u64) -> Html {
     let page = query.get(key).parse::<u32>().unwrap_or(0) as usize;
     let rows =
         events.iter().skip(page * PAGE_ROWS).take(PAGE_ROWS).map(|event| event_row(event, now));

@@ -9,7 +9,7 @@ use keyhole_proto::v1;
 use keyhole_state::problems::{ProblemKind, Severity};
 use keyhole_terminal::failure::Failure;
 use keyhole_terminal::render::listing::truncate_id;
-use maud::{Markup, html};
+use maud::{Html, html};
 
 use super::components::{
     Badge, Page, Tone, ago, badge, checking, command, expiry, keyed, labels, link, links,
@@ -91,7 +91,7 @@ async fn rows(
     limit: u32,
     first: Vec<String>,
     ctx: &mut PageContext<'_>,
-) -> Result<(Markup, String), Failure> {
+) -> Result<(Html, String), Failure> {
     let of = match kind {
         ObjectKind::Secret => v1::search_request::Of::Secrets,
         ObjectKind::Service => v1::search_request::Of::Services,
@@ -120,20 +120,20 @@ async fn rows(
     Ok((table, next))
 }
 
-fn empty_hint(noun: &str, create: &str) -> Markup {
+fn empty_hint(noun: &str, create: &str) -> Html {
     html! { "No " (noun) " in your scope yet. " (command(create)) }
 }
 
 /// A row's own state, and above it the worst problem of its object.
-fn state_cell(own: &Badge, problems: &[&v1::Problem]) -> (Tone, Markup) {
+fn state_cell(own: &Badge, problems: &[&v1::Problem]) -> (Tone, Html) {
     let Some(problem) = problems.first() else { return (own.tone, html! { (own) }) };
     let worst = problem_badge(problem);
     (worst.tone.min(own.tone), html! { div title=(problem.text) { (worst) } (own) })
 }
 
 fn worst_first<const N: usize>(
-    mut rows: Vec<(Tone, [Markup; N])>,
-) -> impl ExactSizeIterator<Item = [Markup; N]> {
+    mut rows: Vec<(Tone, [Html; N])>,
+) -> impl ExactSizeIterator<Item = [Html; N]> {
     rows.sort_by_key(|(tone, _)| tone.rank());
     rows.into_iter().map(|(_, cells)| cells)
 }
@@ -141,7 +141,7 @@ fn worst_first<const N: usize>(
 async fn secret_table(
     secrets: &[v1::SecretInfo],
     ctx: &mut PageContext<'_>,
-) -> Result<Markup, Failure> {
+) -> Result<Html, Failure> {
     let problems = ctx.problems().await?;
     // Services outside the viewer's scope may have a grant.
     let is_limited = problems.iter().any(|problem| has_kind(problem, ProblemKind::NotShown));
@@ -187,7 +187,7 @@ async fn secret_table(
 async fn service_table(
     services: &[v1::ServiceInfo],
     ctx: &mut PageContext<'_>,
-) -> Result<Markup, Failure> {
+) -> Result<Html, Failure> {
     let problems = ctx.problems().await?;
     let reports =
         ctx.health_of_services(services.iter().map(|service| service.id.clone()).collect()).await?;
@@ -222,7 +222,7 @@ async fn service_table(
     ))
 }
 
-pub(super) fn node_table(nodes: &[v1::NodeInfo], ctx: &PageContext<'_>) -> Markup {
+pub(super) fn node_table(nodes: &[v1::NodeInfo], ctx: &PageContext<'_>) -> Html {
     let rows = nodes.iter().map(|node| {
         [
             html! {

@@ -4,7 +4,7 @@ use keyhole_client::manager::object_request;
 use keyhole_domain::OnRotate;
 use keyhole_proto::v1;
 use keyhole_terminal::failure::Failure;
-use maud::{Markup, html};
+use maud::{Html, html};
 
 use super::components::{
     Page, ago, command, heading, keyed, labels, link, node_state, table, text,
@@ -48,7 +48,7 @@ pub(super) async fn service(name: &str, ctx: &mut PageContext<'_>) -> Result<Pag
     Ok(Page { title: service.name, sections })
 }
 
-fn grant_row(grant: &v1::GrantInfo) -> [Markup; 5] {
+fn grant_row(grant: &v1::GrantInfo) -> [Html; 5] {
     let secret = html! {
         @match (grant.secret_name.as_str(), &grant.field) {
             ("", _) => span.quiet { "outside your scope" },

@@ -5,7 +5,7 @@ use keyhole_state::problems::{ProblemKind, Severity};
 use keyhole_terminal::failure::Failure;
 use keyhole_terminal::render::pluralize;
 use keyhole_terminal::text::natural;
-use maud::{Markup, html};
+use maud::{Html, html};
 
 use super::components::{Page, Tone, badge, keyed, last_seen, table, text};
 use super::context::PageContext;
@@ -51,7 +51,7 @@ pub(super) async fn page(ctx: &mut PageContext<'_>) -> Result<Page, Failure> {
 }
 
 /// Has no count, because an outage makes the list of problems shorter.
-fn outage(problems: &[v1::Problem]) -> Markup {
+fn outage(problems: &[v1::Problem]) -> Html {
     let is_locked = problems.iter().any(|problem| has_kind(problem, ProblemKind::Locked));
     html! {
         div.outage role="alert" {
@@ -66,7 +66,7 @@ fn summary(
     incidents: &[Incident<'_>],
     is_limited: bool,
     cluster: Option<&v1::ClusterInfo>,
-) -> Markup {
+) -> Html {
     let mut counts = Vec::new();
     for (severity, noun) in
         [(Severity::Critical, "critical problem"), (Severity::Warning, "warning")]
@@ -93,7 +93,7 @@ fn summary(
     }
 }
 
-fn managers(cluster: &v1::ClusterInfo, has_quorum: bool, now: u64) -> Markup {
+fn managers(cluster: &v1::ClusterInfo, has_quorum: bool, now: u64) -> Html {
     let mut managers = Vec::from_iter(&cluster.managers);
     managers.sort_by_key(|manager| manager.reached);
     let rows = managers.into_iter().map(|manager| {

@@ -2,7 +2,7 @@
 
 use keyhole_proto::v1;
 use keyhole_state::problems::{ProblemKind, Severity};
-use maud::{Markup, html};
+use maud::{Html, html};
 
 use super::components::{Badge, MAX_ROWS, Tone, badge, command, keyed};
 use super::route::{ObjectKind, Query};
@@ -103,7 +103,7 @@ pub(super) fn concerning<'a>(
 }
 
 /// The incidents for the top of an object's page, whose tables already show old versions and rollouts.
-pub(super) fn object_problems(problems: &[v1::Problem], kind: ObjectKind, name: &str) -> Markup {
+pub(super) fn object_problems(problems: &[v1::Problem], kind: ObjectKind, name: &str) -> Html {
     let is_in_table = |problem| {
         has_kind(problem, ProblemKind::StillInUse) || has_kind(problem, ProblemKind::Rollout)
     };
@@ -127,7 +127,7 @@ fn object_path(problem: &v1::Problem) -> Option<String> {
     }
 }
 
-pub(super) fn incident_list(incidents: &[Incident<'_>]) -> Markup {
+pub(super) fn incident_list(incidents: &[Incident<'_>]) -> Html {
     html! {
         @if !incidents.is_empty() {
             ul.problems { @for incident in incidents.iter().take(MAX_ROWS) { (item(incident)) } }
@@ -138,7 +138,7 @@ pub(super) fn incident_list(incidents: &[Incident<'_>]) -> Markup {
     }
 }
 
-fn item(incident: &Incident<'_>) -> Markup {
+fn item(incident: &Incident<'_>) -> Html {
     let v1::Problem { kind, name, hostname, text, .. } = incident.cause;
     let severity = incident.severity();
     let state = if incident.is_progress() {
@@ -163,7 +163,7 @@ fn item(incident: &Incident<'_>) -> Markup {
     }
 }
 
-fn sentence(problem: &v1::Problem, text: &str) -> Markup {
+fn sentence(problem: &v1::Problem, text: &str) -> Html {
     let name = &problem.name;
     html! {
         @match object_path(problem) {

@@ -4,7 +4,7 @@ use keyhole_proto::v1::replica_info::State;
 use keyhole_proto::v1::{self, rollout_info::Phase};
 use keyhole_terminal::render::pluralize;
 use keyhole_terminal::text::natural;
-use maud::{Markup, Render, html};
+use maud::{Html, ToHtml, html};
 
 use super::components::{Badge, Tone, badge, keyed, link, node_link, table, text};
 use super::route::ObjectKind;
@@ -78,7 +78,7 @@ fn phase_badge(rollout: &v1::RolloutInfo) -> Option<Badge> {
     })
 }
 
-pub(super) fn rollout_section(rollouts: &[v1::RolloutInfo]) -> Markup {
+pub(super) fn rollout_section(rollouts: &[v1::RolloutInfo]) -> Html {
     let mut shown: Vec<_> =
         rollouts.iter().filter_map(|rollout| Some((phase_badge(rollout)?, rollout))).collect();
     shown.sort_by_key(|(phase, rollout)| (phase.tone, &rollout.service));
@@ -90,7 +90,7 @@ pub(super) fn rollout_section(rollouts: &[v1::RolloutInfo]) -> Markup {
     }
 }
 
-fn item(phase: &Badge, rollout: &v1::RolloutInfo) -> Markup {
+fn item(phase: &Badge, rollout: &v1::RolloutInfo) -> Html {
     // The top of the page explains a fallback, unless the service is outside the viewer's scope.
     let is_explained = rollout.has_fallen_back && !rollout.service.is_empty();
     html! {
@@ -108,7 +108,7 @@ fn item(phase: &Badge, rollout: &v1::RolloutInfo) -> Markup {
     }
 }
 
-fn replica_table(rollout: &v1::RolloutInfo) -> Markup {
+fn replica_table(rollout: &v1::RolloutInfo) -> Html {
     // After a fallback, "done" would read as if the replica had taken the failed version.
     let state_of = if rollout.has_fallen_back { replica_badge } else { progress_badge };
     let mut replicas: Vec<_> =
@@ -119,7 +119,7 @@ fn replica_table(rollout: &v1::RolloutInfo) -> Markup {
     let rows = replicas.iter().map(|(state, replica)| {
         [
             keyed(format!("{} {}", replica.node, replica.name), html! { bdi { (replica.name) } }),
-            state.render(),
+            state.to_html(),
             node_link(&replica.node, &replica.hostname),
             html! { @if let Some(detail) = &replica.detail { bdi.quiet { (detail) } } },
         ]

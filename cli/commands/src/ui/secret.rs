@@ -7,7 +7,7 @@ use keyhole_domain::{TaskProgress, rollback_command};
 use keyhole_proto::v1;
 use keyhole_terminal::failure::Failure;
 use keyhole_terminal::text::{natural, size};
-use maud::{Markup, html};
+use maud::{Html, html};
 
 use super::components::{
     Badge, Page, Tone, ago, badge, command, expiry, heading, keyed, labels, link, links, node_link,
@@ -208,7 +208,7 @@ fn rotation(
     status: &v1::SecretDelivery,
     rollouts: &[v1::RolloutInfo],
     fallen_back: &FallenBack,
-) -> Markup {
+) -> Html {
     let counts = segment_counts(status, fallen_back);
     let total: usize = counts.iter().sum();
     let name = &status.name;
@@ -253,7 +253,7 @@ fn tasks(
     rollouts: &[v1::RolloutInfo],
     fallen_back: &FallenBack,
     ctx: &PageContext<'_>,
-) -> Markup {
+) -> Html {
     let replicas = rollouts.iter().flat_map(|rollout| &rollout.replicas);
     let rows = status.tasks.iter().map(|task| {
         let progress = status::progress(task);
@@ -280,7 +280,7 @@ fn tasks(
     }
 }
 
-fn versions(secret: &v1::SecretInfo, older: &BTreeMap<&str, u64>, ctx: &PageContext<'_>) -> Markup {
+fn versions(secret: &v1::SecretInfo, older: &BTreeMap<&str, u64>, ctx: &PageContext<'_>) -> Html {
     let rows = secret.versions.iter().rev().map(|version| {
         let has_failed = version.has_failed_rollout || (version.current && !older.is_empty());
         // The manager also reports such a version as pinned.
@@ -302,7 +302,7 @@ fn versions(secret: &v1::SecretInfo, older: &BTreeMap<&str, u64>, ctx: &PageCont
     html! { h2 { "Versions" } (table(["Version", "Created", "By", "Expires", "Size"], rows, &text(""))) }
 }
 
-fn access_section(secret: &v1::SecretInfo, access: Option<&v1::AuditAnswer>) -> Markup {
+fn access_section(secret: &v1::SecretInfo, access: Option<&v1::AuditAnswer>) -> Html {
     let Some(access) = access else {
         return html! {
             h2 { "Who has access" }

@@ -19,7 +19,7 @@ use keyhole_client::manager::ManagerClient;
 use keyhole_client::options::global::GlobalOptions;
 use keyhole_terminal::failure::Failure;
 use keyhole_terminal::text::time;
-use maud::{Markup, html};
+use maud::{Html, html};
 use sha2::{Digest, Sha256};
 use tokio::net::TcpListener;
 use tokio::time::{Instant, sleep, timeout};
@@ -253,7 +253,7 @@ impl LivePage {
 fn update_line(page: Page, polls: Polls, within: Duration) -> String {
     let line = serde_json::json!({
         "title": page.title,
-        "sections": Vec::from_iter(page.sections.into_iter().map(Markup::into_string)),
+        "sections": Vec::from_iter(page.sections.into_iter().map(Html::into_string)),
         "preview": polls == Polls::Deferred,
         "within": within.as_millis(),
     });

@@ -8,7 +8,7 @@ use keyhole_domain::TaskProgress;
 use keyhole_proto::v1;
 use keyhole_terminal::failure::Failure;
 use keyhole_terminal::render::listing::truncate_id;
-use maud::{Markup, html};
+use maud::{Html, html};
 use tonic::Code;
 
 use super::components::{
@@ -43,7 +43,7 @@ pub(super) async fn task_section(
     mut secrets: BTreeSet<String>,
     health: &[v1::RolloutInfo],
     ctx: &mut PageContext<'_>,
-) -> Result<Markup, Failure> {
+) -> Result<Html, Failure> {
     let running = running_count(tasks);
     let has_many_tasks = running > MAX_ROWS;
     if running == 0 || has_many_tasks {
@@ -163,7 +163,7 @@ impl TaskRow<'_> {
             .map(str::to_owned)
     }
 
-    fn cells(&self, ctx: &PageContext<'_>) -> [Markup; 6] {
+    fn cells(&self, ctx: &PageContext<'_>) -> [Html; 6] {
         let task = self.task;
         let state = if ctx.is_preview() { checking() } else { self.state() };
         let detail = self.replicas.iter().find_map(|replica| replica.detail.as_ref());
@@ -179,12 +179,12 @@ impl TaskRow<'_> {
 }
 
 /// The name of a task's unit, container or pod, and its id.
-pub(super) fn task_name(id: &str, name: Option<&str>) -> Markup {
+pub(super) fn task_name(id: &str, name: Option<&str>) -> Html {
     html! { @if let Some(name) = name { bdi { (name) } " " } code.quiet { (truncate_id(id, false)) } }
 }
 
 /// The versions that a task's processes use, which may differ from the version in its files.
-pub(super) fn used_versions(task: &v1::TaskDelivery) -> Markup {
+pub(super) fn used_versions(task: &v1::TaskDelivery) -> Html {
     html! {
         @match readers::versions_in_use(task) {
             None => span.quiet { "unknown" },
