@@ -57,6 +57,23 @@ pub(crate) enum WindowCheck {
     Unchecked,
 }
 
+impl WindowCheck {
+    fn from_dry_run(answer: Result<v1::ServicesApplied, Status>) -> Self {
+        match answer {
+            Ok(v1::ServicesApplied { items, fault: None, .. })
+                if items.iter().all(|item| item.warnings.is_empty()) =>
+            {
+                Self::Passed
+            }
+            Err(status) if status.code() == Code::FailedPrecondition => {
+                Self::Refused(status.into())
+            }
+            // A warning may say that a node has not answered. The update itself reports any other error.
+            Ok(_) | Err(_) => Self::Unchecked,
+        }
+    }
+}
+
 impl<'a> Reconciler<'a> {
     /// Connects for a Swarm.
     pub(crate) async fn connect(session: &'a DockerSession) -> Result<Self, Failure> {
@@ -131,14 +148,8 @@ impl<'a> Reconciler<'a> {
         let services =
             present.filter_map(|found| plan::with_planned_windows(found, &steps)).collect();
         let dry_run = v1::ApplyServicesRequest { services, dry_run: true, ..Default::default() };
-        Ok(match self.manager.api.apply_services(dry_run).await {
-            Ok(_) => WindowCheck::Passed,
-            Err(status) if status.code() == Code::FailedPrecondition => {
-                WindowCheck::Refused(status.into())
-            }
-            // The update itself reports any other error.
-            Err(_) => WindowCheck::Unchecked,
-        })
+        let answer = self.manager.api.apply_services(dry_run).await;
+        Ok(WindowCheck::from_dry_run(answer.map(Response::into_inner)))
     }
 
     /// Warns if a rotated secret has a loopback address, which a new container cannot use.
@@ -579,5 +590,18 @@ mod tests {
         assert_eq!(found("db").as_deref(), Some("db.example.org"));
         assert_eq!(found("app.us").as_deref(), Some("app.us"));
         assert_eq!([found("app"), found("db.other.org"), found("")], [None, None, None]);
+    }
+
+    #[test]
+    fn only_a_dry_run_without_a_warning_or_fault_passes_the_window_check() {
+        let check = |warnings, fault| {
+            let items = vec![v1::services_applied::Item { warnings, ..Default::default() }];
+            let answer = v1::ServicesApplied { items, fault, ..Default::default() };
+            WindowCheck::from_dry_run(Ok(answer))
+        };
+        assert!(matches!(check(vec![], None), WindowCheck::Passed));
+        let silent_node = vec!["node one has not answered".to_owned()];
+        assert!(matches!(check(silent_node, None), WindowCheck::Unchecked));
+        assert!(matches!(check(vec![], Some(Default::default())), WindowCheck::Unchecked));
     }
 }
