@@ -21,11 +21,11 @@ use tempfile::TempDir;
 
 /// The releases with a set.
 #[rustfmt::skip] // Scripts read this line.
-const RELEASES: [&str; 7] = ["3df7d90", "aeb4bae", "1c621bf", "2a1432cf", "90f188b7", "4d69377e", "af55262e"];
+const RELEASES: [&str; 8] = ["3df7d90", "aeb4bae", "1c621bf", "2a1432cf", "90f188b7", "4d69377e", "af55262e", "cdcaef32"];
 /// The index of the first release in [`RELEASES`] whose stores have format 2.
 const FIRST_OF_FORMAT_2: usize = 2;
 /// The sets of the releases, and of the last commit whose stores had format 1.
-const SETS: [&str; 8] = [
+const SETS: [&str; 9] = [
     RELEASES[0],
     "4f0666a",
     RELEASES[1],
@@ -34,6 +34,7 @@ const SETS: [&str; 8] = [
     RELEASES[4],
     RELEASES[5],
     RELEASES[6],
+    RELEASES[7],
 ];
 
 fn golden() -> PathBuf {
@@ -111,6 +112,12 @@ fn all_data_of_4d69377e_opens() {
 #[ignore = "needs root"]
 fn all_data_of_af55262e_opens() {
     assert_opens("af55262e");
+}
+
+#[test]
+#[ignore = "needs root"]
+fn all_data_of_cdcaef32_opens() {
+    assert_opens("cdcaef32");
 }
 
 /// Only the rotator asks for this file, and only about a credential that it wants to revoke.
@@ -200,6 +207,11 @@ fn at_level_4_each_command_has_the_audit_line_of_4d69377e() {
 #[test]
 fn at_level_5_each_command_has_the_audit_line_of_af55262e() {
     assert_same_audit_lines("af55262e");
+}
+
+#[test]
+fn at_level_6_each_command_has_the_audit_line_of_cdcaef32() {
+    assert_same_audit_lines("cdcaef32");
 }
 
 fn assert_same_audit_lines(release: &str) {
