@@ -3,7 +3,6 @@
 import json
 import shutil
 
-import policy
 from cluster import SECRET, Cluster, container, no_read_fails, volume
 from machine import ROOT
 from wait import until
@@ -59,6 +58,17 @@ def values(cluster: Cluster) -> None:
     assert "keyhole-node" in warnings and "keyhole-manager" not in warnings, warnings
 
 
+def stored_values(cluster: Cluster) -> None:
+    """With --reuse-values, Helm renders the chart with an older chart's defaults in place of its own."""
+    shutil.copytree(ROOT / "packaging/kubernetes", cluster.home / "reused")
+    shutil.copy(ROOT / "tests/kubernetes/values-0.3.0.yaml", cluster.home / "reused/values.yaml")
+    apply = "kubectl apply --server-side --force-conflicts --dry-run=server -o name -f -"
+    reused, default = (
+        cluster.run(f"helm template other {chart} -n default | {apply}") for chart in ["reused", "packaging/kubernetes"]
+    )
+    assert reused == default and "daemonset.apps/keyhole-node" in reused, reused
+
+
 def pods(cluster: Cluster) -> None:
     """A pod with a cloud identity, an fsGroup, and the service of its namespace."""
     cluster.run("keyhole service create shop-app --secret source=db_password,gid=2000,mode=0440 --pods shop/web")
@@ -99,57 +109,16 @@ def check_rotation(cluster: Cluster, keyhole: str) -> None:
 
 
 def previous_chart(cluster: Cluster) -> None:
-    """Upgrades from the chart of 0.6.0, back, and up again, while its managers run."""
+    """Upgrades from the chart of 0.7.0, back, and up again, while its managers run."""
     if (cluster.shared / "old.tar").exists():
         cluster.worker.run("ctr -n k8s.io images import ../old.tar")
     else:
-        tag_image(cluster, "0.6.0")
-    keyhole = start_anew(cluster, "helm install keyhole tests/kubernetes/chart-0.6.0.tgz -n keyhole --wait")
+        tag_image(cluster, "0.7.0")
+    keyhole = start_anew(cluster, "helm install keyhole tests/kubernetes/chart-0.7.0.tgz -n keyhole --wait")
     with no_read_fails(cluster):
         for command in [UPGRADE, ROLLBACK, UPGRADE]:
             cluster.run(command)
         check_rotation(cluster, keyhole)
-
-
-def chart_without_policy(cluster: Cluster) -> None:
-    """The chart of 0.4.0 has no admission policy. The managers never have their right to patch without it."""
-    tag_image(cluster, "0.4.0")
-    keyhole = start_anew(cluster, "helm install keyhole tests/kubernetes/chart-0.4.0.tgz -n keyhole --wait")
-    with no_read_fails(cluster), policy.never_unrestricted(cluster):
-        cluster.run(UPGRADE)
-        until("the right", lambda: cluster.run(policy.MAY_PATCH))
-        cluster.run(ROLLBACK)
-        cluster.refused(policy.MAY_PATCH)
-        cluster.run(UPGRADE)
-        check_rotation(cluster, keyhole)
-
-
-def old_chart(cluster: Cluster) -> None:
-    """Upgrades from the chart of 0.3.0, first with its own values, and then with the new defaults on a full machine."""
-    tag_image(cluster, "0.3.0")
-    # That chart needs a quota of the user's own here.
-    quota = "helm template packaging/kubernetes -n keyhole -s templates/quota.yaml | sed s/critical-pods/own/ | kubectl create -f -"
-    keyhole = start_anew(cluster, f"{quota} && helm install keyhole tests/kubernetes/chart-0.3.0.tgz -n keyhole --wait")
-    with no_read_fails(cluster):
-        for option in ["--reuse-values", "--reset-then-reuse-values"]:
-            before = cluster.node_pod()
-            cluster.run(f"helm upgrade keyhole packaging/kubernetes -n keyhole --wait {option}")
-            assert cluster.node_pod() != before
-            fill_machine(cluster)
-        check_rotation(cluster, keyhole)
-    assert not cluster.get("events -A --field-selector reason=Preempted")["items"]
-
-
-def fill_machine(cluster: Cluster) -> None:
-    """Requests all but 20m of the processors."""
-
-    def millis(quantity: str) -> int:
-        return int(quantity[:-1]) if quantity.endswith("m") else 1000 * int(quantity)
-
-    containers = [found for pod in cluster.get("pods -A --field-selector status.phase=Running")["items"] for found in pod["spec"]["containers"]]
-    used = sum(millis(found["resources"].get("requests", {}).get("cpu", "0")) for found in containers)
-    free = millis(cluster.get("node/node-1")["status"]["allocatable"]["cpu"]) - used
-    cluster.start_pod(f"filler-{used}", containers=[container(resources={"requests": {"cpu": f"{free - 20}m"}})])
 
 
 def gitops(cluster: Cluster) -> None:

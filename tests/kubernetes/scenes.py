@@ -322,6 +322,7 @@ SCENES = [
     chart,
     policy.narrow_right,
     platforms.values,
+    platforms.stored_values,
     joining,
     foreign_pods,
     isolation,
@@ -351,8 +352,6 @@ SCENES = [
     unlocking,
     uninstall,
     platforms.previous_chart,
-    platforms.chart_without_policy,
-    platforms.old_chart,
     platforms.gitops,
 ]
 # `--quick` leaves these out.
@@ -367,8 +366,6 @@ SLOW = [
     operations.failed_upgrade,
     operations.stale_restore,
     platforms.previous_chart,
-    platforms.chart_without_policy,
-    platforms.old_chart,
     platforms.gitops,
 ]
 

@@ -263,9 +263,9 @@ fn no_read_fails_in_an_upgrade_from_the_previous_release_or_on_the_way_back() {
     let disk = test_env.small_disk("disk", 2048);
     let machine = boot(&test_env, &disk, "trixie");
     prepare_docker(&machine);
-    let previous = "0.6.0";
+    let previous = "0.7.0";
     let current = env!("CARGO_PKG_VERSION");
-    released_package("af55262e", previous, machine.dir());
+    released_package("cdcaef32", previous, machine.dir());
     std::fs::copy(package(), machine.dir().join(format!("{current}.deb"))).unwrap();
     machine.ok(&format!("apt install -y docker.io /tmp/test/{previous}.deb"));
     provide_image(&machine);
