@@ -47,7 +47,7 @@ pub use grant::{GrantEdit, GrantId, GrantSpec, GrantSpecError};
 pub use id::{ClusterId, ID_LEN, IdError, NodeId, SHORT_ID_LEN, SecretId, ServiceId, TaskId};
 pub use imported::ImportedVersions;
 pub use join_terms::{JoinTerms, time_argument};
-pub use level::{AUTOMATIC_LEVEL, NEWEST_LEVEL, PREVIOUS_LEVEL, first_release};
+pub use level::{NEWEST_LEVEL, PREVIOUS_LEVEL, PREVIOUS_RELEASE};
 pub use limits::{
     CERTIFICATE_GRACE_PERIOD, DEFAULT_QUOTA_BYTES, KEPT_VERSIONS, MAX_CONSTRAINT_BYTES,
     MAX_CONSTRAINTS, MAX_GRANTS, MAX_LABEL_BYTES, MAX_LABELS, MAX_PROBLEM_BYTES, MAX_REQUEST_BYTES,

@@ -109,3 +109,7 @@ pub const FLEETS: u32 = 5;
 pub const LATE_OPEN_FAILURES: u32 = 5;
 /// An operator can be changed, which ends its sessions.
 pub const OPERATOR_UPDATES: u32 = 5;
+
+/// A raise stores `pause` for services from before fallbacks, begins the rollouts that an old
+/// cluster has missed, and moves expiry dates out of labels.
+pub const MIGRATING_RAISE: u32 = 7;

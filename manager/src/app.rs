@@ -27,7 +27,7 @@ use std::sync::atomic::Ordering;
 use std::time::Duration;
 
 use futures::FutureExt;
-use futures::future::LocalBoxFuture;
+use futures::future::{BoxFuture, LocalBoxFuture};
 use keyhole_secmem::harden;
 use keyhole_state::State;
 use keyhole_wire::metrics::MetricsServer;
@@ -48,7 +48,7 @@ use crate::background::audit_head::{commit_audit_head, commit_audit_heads};
 use crate::background::certificate::maintain_certificate;
 use crate::background::kubernetes::reconcile_kubernetes;
 use crate::background::kubernetes_problems::survey_kubernetes;
-use crate::background::level::raise_old_level;
+use crate::background::level::{raise_if_due, raise_when_due, reach_floor};
 use crate::background::next_start::{StartCheck, watch_next_start};
 use crate::background::node_expiry::{expire_nodes, forget_lapsed_nodes};
 use crate::background::quorum::watch_quorum;
@@ -234,6 +234,10 @@ async fn start_unlocked(
     let replica = opened.replica.clone();
     let stop_reason = opened.stop_reason.clone();
     let manager = assemble(opened)?;
+    // A single manager with old data would otherwise refuse its first requests.
+    if manager.other_managers().is_empty() {
+        raise_if_due(&manager, &Authorized::for_own_work(manager.own.member)).await;
+    }
     let services = GrpcServices {
         ca: CaApi(manager.clone()),
         dispatch: DispatchApi(manager.clone()),
@@ -294,17 +298,25 @@ fn spawn_background_tasks(
     unlocked_by_operator: bool,
 ) -> JoinSet<()> {
     let by = || Authorized::for_own_work(manager.own.member);
+    let from_floor = |work: BoxFuture<'static, ()>| {
+        let manager = manager.clone();
+        let by = by();
+        async move {
+            reach_floor(&manager, &by).await;
+            work.await;
+        }
+    };
     let mut tasks = JoinSet::new();
     tasks.spawn(manager.clone().follow_changes());
     tasks.spawn(maintain_certificate(manager.clone(), by()));
     tasks.spawn(maintain_trusted_roots(manager.clone(), by()));
-    tasks.spawn(maintain_root_ca(manager.clone(), by()));
-    tasks.spawn(raise_old_level(manager.clone(), by()));
+    tasks.spawn(from_floor(maintain_root_ca(manager.clone(), by()).boxed()));
+    tasks.spawn(raise_when_due(manager.clone(), by()));
     tasks.spawn(maintain_audit_log(manager.audit.clone()));
     tasks.spawn(watch_quorum(manager.clone(), by()));
     tasks.spawn(compare_state_digests(manager.clone(), by()));
     tasks.spawn(log_reachability(manager.clone(), by()));
-    tasks.spawn(maintain_value_keys(manager.clone(), by()));
+    tasks.spawn(from_floor(maintain_value_keys(manager.clone(), by()).boxed()));
 
     let wrapped = config
         .wrapped_keys()
@@ -317,18 +329,18 @@ fn spawn_background_tasks(
         *manager.unlock_error.lock() = unlocked_by_operator.then(|| untested.to_owned());
         tasks.spawn(maintain_wrapped_key(manager.clone(), by(), wrapped));
     }
-    tasks.spawn(maintain_store_keys(manager.clone(), by(), locations));
+    tasks.spawn(from_floor(maintain_store_keys(manager.clone(), by(), locations).boxed()));
 
     if !config.is_temporary {
         let check = StartCheck::new(replica.store(), config.kek(), config.unit.clone());
         tasks.spawn(watch_next_start(manager.clone(), by(), check));
     }
     tasks.spawn(commit_audit_heads(manager.clone(), by()));
-    tasks.spawn(survey_kubernetes(manager.clone(), by()));
-    tasks.spawn(reconcile_kubernetes(manager.clone(), by()));
-    tasks.spawn(expire_nodes(manager.clone(), by()));
-    tasks.spawn(forget_lapsed_nodes(manager.clone(), by()));
-    tasks.spawn(lead_rollouts(manager.clone(), by()));
+    tasks.spawn(from_floor(survey_kubernetes(manager.clone(), by()).boxed()));
+    tasks.spawn(from_floor(reconcile_kubernetes(manager.clone(), by()).boxed()));
+    tasks.spawn(from_floor(expire_nodes(manager.clone(), by()).boxed()));
+    tasks.spawn(from_floor(forget_lapsed_nodes(manager.clone(), by()).boxed()));
+    tasks.spawn(from_floor(lead_rollouts(manager.clone(), by()).boxed()));
     tasks.spawn(reconcile_membership(replica.clone()));
     tasks.spawn(resign_when_stalled(replica.clone()));
     tasks.spawn(announce_address(replica.clone(), manager.own.clone()));

@@ -33,11 +33,20 @@ pub trait Action: Send + Sync + 'static {
     const NAME: &'static str;
     /// The kind of caller that may ask for this action.
     type Subject: Subject;
-    /// Whether a manager needs the cluster's keys to do this action.
-    const NEEDS_KEYS: bool;
+    const REQUIREMENT: Requirement;
     /// The permission that an operator needs for this action. `None` if the action is not for
     /// operators.
     const ACT: Option<ActionKind>;
+}
+
+/// What a manager needs for an action. Each variant includes the ones before it.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+pub enum Requirement {
+    Nothing,
+    /// The cluster's keys.
+    Keys,
+    /// A cluster level that is not below the floor.
+    Floor,
 }
 
 /// The proof that a caller may do the action `A` now.
@@ -112,7 +121,7 @@ pub struct OwnWork;
 impl Action for OwnWork {
     const NAME: &'static str = "manager.own";
     type Subject = OwnManager;
-    const NEEDS_KEYS: bool = false;
+    const REQUIREMENT: Requirement = Requirement::Nothing;
     const ACT: Option<ActionKind> = None;
 }
 
@@ -141,7 +150,7 @@ impl AuthorizedOperator {
 }
 
 macro_rules! actions {
-    ($($subject:ident, $keys:literal: $($name:ident $text:literal),+;)*) => {
+    ($($subject:ident, $requirement:ident: $($name:ident $text:literal),+;)*) => {
         /// All actions. Each has the name of its type, its name in the audit log, and the
         /// permission that an operator needs.
         pub const ACTIONS: &[(&str, &str, Option<ActionKind>)] =
@@ -154,7 +163,7 @@ macro_rules! actions {
         impl Action for $name {
             const NAME: &'static str = $text;
             type Subject = $subject;
-            const NEEDS_KEYS: bool = $keys;
+            const REQUIREMENT: Requirement = Requirement::$requirement;
             const ACT: Option<ActionKind> = act_of!($subject $name);
         }
     )+)*};
@@ -173,13 +182,11 @@ macro_rules! act_of {
 pub mod act {
     use super::{
         Action, ActionKind, LocalRoot, MemberManager, MemberNode, OperatorSubject, RaftPeer,
-        RenewalCaller, UnauthenticatedCaller,
+        RenewalCaller, Requirement, UnauthenticatedCaller,
     };
 
-    // `true` means that a manager needs the cluster's keys to do these actions.
     actions! {
-        OperatorSubject, true:
-            GetSealKey "cluster.seal-key",
+        OperatorSubject, Floor:
             CreateSecret "secret.create",
             RotateSecrets "secret.rotate",
             ApplySecrets "secret.apply",
@@ -211,8 +218,6 @@ pub mod act {
             UpdateNode "node.update",
             RemoveNode "node.rm",
             NodeTasks "node.ps",
-            UpdateCluster "cluster.update",
-            FindManagers "manager.find",
             PromoteManager "manager.promote",
             DemoteManager "manager.demote",
             RemoveManager "manager.rm",
@@ -227,31 +232,36 @@ pub mod act {
             RotateStoreKeys "cluster.rotate-store-keys",
             Shred "cluster.shred",
             UnlockKey "cluster.unlock-key",
-            JoinToken "cluster.join-token",
+            JoinToken "cluster.join-token";
+        OperatorSubject, Keys:
+            GetSealKey "cluster.seal-key",
+            FindManagers "manager.find",
+            UpdateCluster "cluster.update",
             Backup "cluster.backup";
-        OperatorSubject, false:
+        OperatorSubject, Nothing:
             ClusterStatus "cluster.status",
             ListManagers "manager.ls",
             ListProblems "cluster.problems",
             Unlock "cluster.unlock",
             AuditHeads "audit.heads";
-        MemberNode, true:
+        MemberNode, Floor:
             Assignments "dispatch.assignments",
             ClaimTask "task.claim",
             EndTask "task.end",
             Report "dispatch.report";
-        UnauthenticatedCaller, true:
+        // A refusal for the level names managers, which a caller without a token must not learn.
+        UnauthenticatedCaller, Keys:
             Join "node.join",
             LogIn "operator.log-in";
-        UnauthenticatedCaller, false:
+        UnauthenticatedCaller, Nothing:
             GetRootCa "ca.root";
-        RenewalCaller, true:
+        RenewalCaller, Floor:
             Renew "ca.renew";
-        LocalRoot, true:
+        LocalRoot, Floor:
             RenewLocally "ca.renew-locally";
-        RaftPeer, false:
+        RaftPeer, Nothing:
             Raft "manager.raft";
-        MemberManager, false:
+        MemberManager, Nothing:
             Forward "manager.forward";
     }
 }

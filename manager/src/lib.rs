@@ -16,6 +16,7 @@ mod clock;
 pub mod key_file;
 pub mod kubernetes;
 mod labels;
+mod level;
 pub mod manager;
 mod node_poller;
 mod node_reports;

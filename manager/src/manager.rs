@@ -12,6 +12,7 @@ use std::time::Duration;
 use keyhole_domain::{ClusterId, NodeId, Revision, Selection, Timestamp, min_level};
 use keyhole_proto::v1;
 use keyhole_proto::v1::peer_client::PeerClient;
+use keyhole_state::plan::level::PendingRaise;
 use keyhole_state::problems::Problem;
 use keyhole_state::{Actor, Cluster, Command, Envelope, Outcome, Rejection, ScopedState, State};
 use keyhole_wire::tls::{Connections, LiveTls, Role, SelectedConnections};
@@ -19,12 +20,14 @@ use parking_lot::{Mutex, MutexGuard};
 use tokio::sync::broadcast::Receiver;
 use tokio::sync::broadcast::error::RecvError;
 use tokio::sync::watch;
+use tokio::time::Instant;
 use tonic::transport::Channel;
 use tonic::{Request, Status};
 
 use crate::audit::AuditLog;
 use crate::authz::{
-    Action, AuthorizationGate, Authorized, AuthorizedCaller, AuthorizedOperator, OwnWork, act,
+    Action, AuthorizationGate, Authorized, AuthorizedCaller, AuthorizedOperator, OwnWork,
+    Requirement, act,
 };
 use crate::catch_up_batch::CatchUpBatch;
 use crate::kubernetes::KubernetesApi;
@@ -92,6 +95,7 @@ pub struct Manager {
     /// What the last check of this manager's own machine has found.
     pub(crate) own_problems: Mutex<Vec<Problem>>,
     pub(crate) has_unlock_program: AtomicBool,
+    pub(crate) raise_watch: Mutex<RaiseWatch>,
     /// Serialises the retries of commands that have lost a race.
     pub(crate) retry_lock: tokio::sync::Mutex<()>,
     gate: AuthorizationGate,
@@ -107,6 +111,15 @@ pub struct Manager {
     unconfirmed_backups: Mutex<BTreeMap<Timestamp, Vec<String>>>,
 }
 
+/// What the polls for a raise of the cluster level have found.
+#[derive(Default)]
+pub(crate) struct RaiseWatch {
+    /// The result of the last poll.
+    pub(crate) pending: Option<PendingRaise>,
+    /// When each manager has last answered, or else when it was first polled.
+    pub(crate) last_answers: BTreeMap<u64, Instant>,
+}
+
 /// Why a proposal failed.
 #[derive(Debug)]
 pub enum CommandRefusal {
@@ -114,6 +127,8 @@ pub enum CommandRefusal {
     Rejected(Rejection),
     /// Raft did not confirm the command. The error says whether the command may still be applied.
     Unavailable(ProposeError),
+    /// The cluster level does not allow the command, so it was not proposed.
+    NeedsLevel(Status),
 }
 
 impl From<CommandRefusal> for Status {
@@ -121,6 +136,7 @@ impl From<CommandRefusal> for Status {
         match refusal {
             CommandRefusal::Rejected(reason) => status::rejected(&reason),
             CommandRefusal::Unavailable(error) => unavailable(&error),
+            CommandRefusal::NeedsLevel(status) => status,
         }
     }
 }
@@ -148,6 +164,7 @@ impl Manager {
             unlock_error: Mutex::default(),
             own_problems: Mutex::default(),
             has_unlock_program: AtomicBool::new(false),
+            raise_watch: Mutex::default(),
             retry_lock: tokio::sync::Mutex::default(),
             own,
             keyring,
@@ -173,15 +190,42 @@ impl Manager {
     }
 
     /// Checks whether the caller may do the action `A`, and records a refusal in the audit log.
-    /// Also fails if `A` needs the cluster's keys and this manager has none.
+    /// Also fails if this manager does not meet the action's [`Requirement`].
     pub(crate) fn authorize<A: Action, T>(
         &self,
         request: &Request<T>,
     ) -> Result<Authorized<A>, Status> {
         let by = self.gate.authorize(request)?;
-        match self.missing_keys_error() {
-            Some(status) if A::NEEDS_KEYS => Err(status),
-            _ => Ok(by),
+        if A::REQUIREMENT >= Requirement::Keys
+            && let Some(status) = self.missing_keys_error()
+        {
+            return Err(status);
+        }
+        if A::REQUIREMENT >= Requirement::Floor && self.replica.read(State::is_below_floor) {
+            return Err(self.level_refusal());
+        }
+        Ok(by)
+    }
+
+    /// The answer to a request that needs a higher cluster level.
+    pub(crate) fn level_refusal(&self) -> Status {
+        let pending = self.raise_watch.lock().pending.as_ref().map(PendingRaise::refusal);
+        let message = pending.unwrap_or_else(|| {
+            "this manager has just started, and the cluster level is too low; try again".to_owned()
+        });
+        // Below the floor, an older manager may serve the caller.
+        if self.replica.read(State::is_below_floor) {
+            Status::unavailable(message)
+        } else {
+            Status::failed_precondition(message)
+        }
+    }
+
+    fn check_level(&self, command: &Command) -> Result<(), CommandRefusal> {
+        if self.replica.read(|state| state.level_allows(command)) {
+            Ok(())
+        } else {
+            Err(CommandRefusal::NeedsLevel(self.level_refusal()))
         }
     }
 
@@ -201,6 +245,7 @@ impl Manager {
         at: Timestamp,
         command: Command,
     ) -> Result<AppliedCommand, CommandRefusal> {
+        self.check_level(&command)?;
         let mut actor = by.actor().clone();
         if let Actor::Local { login_uid: login_uid @ Some(_), .. } = &mut actor
             && self.replica.read(State::level) < min_level::LOGIN_UID
@@ -236,6 +281,7 @@ impl Manager {
         by: &AuthorizedCaller,
         commands: Vec<Command>,
     ) -> Result<Vec<Command>, CommandRefusal> {
+        commands.iter().try_for_each(|command| self.check_level(command))?;
         let at = clock::now();
         let via = self.own.member;
         let envelopes: Vec<Envelope> = commands
@@ -270,6 +316,7 @@ impl Manager {
         match self.propose(by, command).await {
             Ok(_) | Err(CommandRefusal::Rejected(_)) => Ok(()),
             Err(CommandRefusal::Unavailable(error)) => Err(error.to_string()),
+            Err(CommandRefusal::NeedsLevel(status)) => Err(status.message().to_owned()),
         }
     }
 
@@ -293,15 +340,6 @@ impl Manager {
                 Err(refusal) => return Err(refusal.into()),
             }
         }
-    }
-
-    /// As [`Self::view`], with every change that was committed before this call.
-    pub(crate) async fn view_latest<R>(
-        &self,
-        _by: &AuthorizedCaller,
-        f: impl FnOnce(&State) -> R,
-    ) -> Result<R, Status> {
-        self.replica.read_latest(f).await.map_err(|error| unavailable(&error))
     }
 
     /// As [`Self::catch_up`], together with the other nodes that reconnect now.

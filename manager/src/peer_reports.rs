@@ -15,6 +15,7 @@ use keyhole_domain::{
 };
 use keyhole_proto::v1;
 use keyhole_proto::v1::peer_client::PeerClient;
+use keyhole_state::plan::level::ManagerRelease;
 use prost::Message;
 use tokio::sync::{mpsc, watch};
 use tokio::task::JoinSet;
@@ -225,6 +226,16 @@ impl ClusterSessions {
     pub(crate) fn version(&self, member: u64) -> Option<&str> {
         let version = self.replies.get(&member)?.version.as_str();
         Some(if version.is_empty() { FALLBACK_VERSION } else { version })
+    }
+
+    /// What a manager says about its program. `None` if the manager did not answer.
+    pub(crate) fn release(&self, member: u64) -> Option<ManagerRelease> {
+        let reply = self.replies.get(&member)?;
+        Some(ManagerRelease::Running {
+            version: self.version(member)?.to_owned(),
+            level: reply.level,
+            uptime: Duration::from_millis(reply.running_millis),
+        })
     }
 
     /// The newest cluster level that a manager knows. `None` if the manager did not answer.

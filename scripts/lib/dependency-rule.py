@@ -61,7 +61,7 @@ LAYERS["manager"] = [
     {"api"},
     {"background"},
     {"rollouts", "values"},
-    {"audit_query", "catch_up_batch", "manager", "node_poller", "node_reports", "peer_reports", "rotators", "sessions"},
+    {"audit_query", "catch_up_batch", "level", "manager", "node_poller", "node_reports", "peer_reports", "rotators", "sessions"},
     {"ca"},
     {"seal"},
     {"authz"},

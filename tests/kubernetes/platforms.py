@@ -1,8 +1,13 @@
 """The scenes for what differs between clusters, and between ways to install (docs/reference/kubernetes.md)."""
 
 import json
+import re
 import shutil
+import subprocess
+from collections.abc import Iterator
+from contextlib import contextmanager
 
+import manual
 from cluster import SECRET, Cluster, container, no_read_fails, volume
 from machine import ROOT
 from wait import until
@@ -21,6 +26,7 @@ POD_FIELDS = {
 
 UPGRADE = "helm upgrade keyhole packaging/kubernetes -n keyhole --wait --reuse-values"
 ROLLBACK = "helm rollback keyhole -n keyhole --wait"
+IN_MANAGER = "kubectl exec -i -n keyhole keyhole-manager-0 -- keyhole"
 
 
 def values(cluster: Cluster) -> None:
@@ -85,18 +91,26 @@ def pods(cluster: Cluster) -> None:
     cluster.run("kubectl delete pod -n shop app && keyhole service rm --force shop-app")
 
 
-def start_anew(cluster: Cluster, install: str) -> str:
-    """Replaces Keyhole with a new installation that has the service web. Returns the command for its CLI."""
+def remove_keyhole(cluster: Cluster) -> None:
     cluster.run("kubectl delete namespace shop --ignore-not-found")
     cluster.run("helm uninstall keyhole -n keyhole --wait --ignore-not-found && kubectl delete namespace keyhole")
     cluster.worker.run("rm -r /var/lib/keyhole")
     cluster.run("kubectl create namespace keyhole && kubectl create namespace shop && kubectl create sa -n shop web")
-    cluster.run(install)
+
+
+def add_service(cluster: Cluster) -> str:
+    """Creates the service web. Returns the command for the CLI."""
     cluster.node_pod()
-    keyhole = "kubectl exec -i -n keyhole keyhole-manager-0 -- keyhole"
-    until("a manager", lambda: cluster.run(f"{keyhole} secret apply db_password -", "first"))
-    cluster.run(f"{keyhole} service create web --secret db_password --pods shop/web")
-    return keyhole
+    until("a manager", lambda: cluster.run(f"{IN_MANAGER} secret apply db_password -", "first"))
+    cluster.run(f"{IN_MANAGER} service create web --secret db_password --pods shop/web")
+    return IN_MANAGER
+
+
+def start_anew(cluster: Cluster, install: str) -> str:
+    """Replaces Keyhole with a new installation that has the service web. Returns the command for its CLI."""
+    remove_keyhole(cluster)
+    cluster.run(install)
+    return add_service(cluster)
 
 
 def tag_image(cluster: Cluster, tag: str) -> None:
@@ -108,17 +122,62 @@ def check_rotation(cluster: Cluster, keyhole: str) -> None:
     until("the new value", lambda: cluster.inside("reader", f"cat {SECRET}") == "upgraded")
 
 
+def restore_at_level(cluster: Cluster, level: int) -> str:
+    """Installs the previous release with a backup of level 0, which that release raises to `level`."""
+    old_chart = "keyhole tests/kubernetes/chart-0.7.0.tgz -n keyhole"
+    remove_keyhole(cluster)
+    cluster.run(f"helm install {old_chart} --set manager.replicas=0")
+    shutil.copy(ROOT / "tests/fixtures/golden/backup-plain.age", cluster.home / "keyhole.age")
+    (cluster.home / "passphrase").write_text("correct horse\n")
+    [(_, file, pod), (_, _, commands)] = manual.read_blocks()[manual.Section.RESTORE.value]
+    (cluster.home / file).write_text(re.sub(r"keyhole:[\d.]+", "keyhole:0.7.0", pod))
+    manual.type_commands(cluster, commands)
+    cluster.run(f"helm upgrade {old_chart} --wait --set manager.replicas=3")
+    until("three managers", lambda: cluster.run(f"{IN_MANAGER} manager ls --wait 3"))
+    cluster.run(f"{IN_MANAGER} cluster update --level {level}")
+    return add_service(cluster)
+
+
+def level_of(cluster: Cluster) -> int:
+    return int(until("the level", lambda: cluster.run(IN_MANAGER + " cluster status -f '{{.Level}}'")))
+
+
 def previous_chart(cluster: Cluster) -> None:
-    """Upgrades from the chart of 0.7.0, back, and up again, while its managers run."""
-    if (cluster.shared / "old.tar").exists():
-        cluster.worker.run("ctr -n k8s.io images import ../old.tar")
-    else:
+    """Upgrades from the chart of 0.7.0, back, and up again, while its managers run. With the program of 0.7.0, it
+    does so from each level that this release can leave, and goes back only from those that allow it."""
+    if not (cluster.shared / "old.tar").exists():
         tag_image(cluster, "0.7.0")
-    keyhole = start_anew(cluster, "helm install keyhole tests/kubernetes/chart-0.7.0.tgz -n keyhole --wait")
-    with no_read_fails(cluster):
-        for command in [UPGRADE, ROLLBACK, UPGRADE]:
-            cluster.run(command)
-        check_rotation(cluster, keyhole)
+        keyhole = start_anew(cluster, "helm install keyhole tests/kubernetes/chart-0.7.0.tgz -n keyhole --wait")
+        with no_read_fails(cluster):
+            for command in [UPGRADE, ROLLBACK, UPGRADE]:
+                cluster.run(command)
+            check_rotation(cluster, keyhole)
+        return
+    cluster.worker.run("ctr -n k8s.io images import ../old.tar")
+    for level in [4, 5, 6]:
+        keyhole = restore_at_level(cluster, level)
+        with no_read_fails(cluster), no_change_is_lost(cluster):
+            for command in [UPGRADE] if level == 4 else [UPGRADE, ROLLBACK, UPGRADE]:
+                assert level_of(cluster) == level
+                cluster.run(command)
+            if level > 4:
+                cluster.run(f"{keyhole} cluster update --level 7")
+            until("level 7", lambda: level_of(cluster) == 7)
+            check_rotation(cluster, keyhole)
+
+
+@contextmanager
+def no_change_is_lost(cluster: Cluster) -> Iterator[None]:
+    """Keeps creating secrets through all managers. Those that were acknowledged must exist afterwards."""
+    create = "echo -n x | kubectl exec -i -n keyhole keyhole-manager-$((i % 3)) -- keyhole secret create s$i -"
+    loop = f"i=0; while [ ! -e enough ]; do i=$((i + 1)); if {create} >/dev/null 2>&1; then echo s$i; fi; sleep 0.5; done"
+    cluster.run("rm -f enough")
+    writer = cluster.start(loop, stdout=subprocess.PIPE)
+    yield
+    cluster.run("touch enough")
+    acknowledged = set(writer.communicate()[0].split())
+    assert acknowledged and acknowledged <= set(cluster.run(IN_MANAGER + " secret ls --format '{{.Name}}'").split())
+    print(f"  none of {len(acknowledged)} acknowledged changes is lost")
 
 
 def gitops(cluster: Cluster) -> None:

@@ -6,7 +6,7 @@
 //! with every change that an older receiver would misread, but not for a new field that it can
 //! ignore.
 
-use keyhole_domain::{PREVIOUS_LEVEL, first_release};
+use keyhole_domain::PREVIOUS_RELEASE;
 use tonic::metadata::MetadataMap;
 use tonic::{Request, Status};
 
@@ -15,7 +15,7 @@ use tonic::{Request, Status};
 pub const FORMAT: u32 = 1;
 
 /// The `user-agent` header of each request.
-pub const USER_AGENT: &str = concat!("keyhole/", env!("CARGO_PKG_VERSION"), " format/1 level/6");
+pub const USER_AGENT: &str = concat!("keyhole/", env!("CARGO_PKG_VERSION"), " format/1 level/7");
 
 /// The longest accepted version string, in bytes. It may come from an unauthenticated caller.
 const VERSION_LIMIT: usize = 32;
@@ -47,10 +47,9 @@ pub fn check(request: Request<()>) -> Result<Request<()>, Status> {
 
 /// Why a manager of this version cannot be in one cluster with this program, and what to do.
 pub fn unsupported_peer(version: &str) -> String {
-    let previous = first_release(PREVIOUS_LEVEL);
     format!(
-        "keyhole {version} cannot run beside {}; upgrade all managers to {previous} first, or stop \
-         them all and upgrade them together",
+        "keyhole {version} cannot run beside {}; upgrade all managers to {PREVIOUS_RELEASE} first, \
+         or stop them all and upgrade them together",
         env!("CARGO_PKG_VERSION")
     )
 }
@@ -66,7 +65,7 @@ fn is_valid_version(text: &str) -> bool {
         && text.bytes().all(|b| b.is_ascii_alphanumeric() || b".+-".contains(&b))
 }
 
-/// The highest cluster level that the sender supports. 0 for releases before 0.2.
+/// The highest cluster level that the sender supports. 0 if it does not say.
 #[must_use]
 pub fn level(metadata: &MetadataMap) -> u32 {
     user_agent_field(metadata, "level/").and_then(|level| level.parse().ok()).unwrap_or(0)

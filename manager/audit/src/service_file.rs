@@ -1,6 +1,6 @@
 //! Compares a service file with the cluster. Differences are described as in the audit log.
 
-use keyhole_domain::{SERVICE_FILE_LABEL, ServiceId, ServiceName};
+use keyhole_domain::{FailureAction, SERVICE_FILE_LABEL, ServiceId, ServiceName};
 use keyhole_state::plan::service_spec::ServiceArgs;
 use keyhole_state::plan::service_warnings::constraint_warnings;
 use keyhole_state::{LookupIntent, ScopedState, Service, ServiceChange, ServiceRequest};
@@ -108,6 +108,10 @@ impl ServiceFile<'_> {
             args.labels.insert(SERVICE_FILE_LABEL.to_owned(), other.to_owned());
         }
 
+        if existing.is_some_and(|service| service.has_inherited_pause) {
+            args.update.failure_action.get_or_insert(FailureAction::Pause);
+        }
+
         let (spec, new_fields) = resolve_spec(scoped, index, &args)?;
         let (id, expected) = match existing {
             Some(service) => (service.id, service.index),
@@ -195,7 +199,8 @@ mod tests {
 
     use super::DiffKind::{Created, Removed, Unchanged, Updated};
     use super::*;
-    use keyhole_state::fixture::{apply, state_with_secret};
+    use keyhole_domain::OnRotate;
+    use keyhole_state::fixture::{apply, init_cluster, state_with_secret};
 
     fn file<'a>(owner: &'a str, names: &[&'a str]) -> ServiceFile<'a> {
         let services = names.iter().map(|name| ServiceArgs {
@@ -237,6 +242,33 @@ mod tests {
         assert_eq!(apply_file(&mut state, &shop).unwrap(), [Unchanged]);
         shop.services[0].grants.clear();
         assert!(apply_file(&mut state, &shop).unwrap_err().message.contains("belongs to the file"));
+    }
+
+    #[test]
+    fn a_silent_file_keeps_only_the_pause_that_a_raise_has_stored() {
+        let mut shop = file("shop", &["web"]);
+        shop.services[0].labels.insert(OnRotate::LABEL.to_owned(), "restart".to_owned());
+        shop.services[0].grants.clear();
+        let mut state = State::default();
+        apply(&mut state, Command::Init(Box::new(init_cluster())));
+        apply(&mut state, Command::RaiseLevel { level: 4, members: [1].into() });
+        apply_file(&mut state, &shop).unwrap();
+        apply(&mut state, Command::RaiseLevel { level: 7, members: [1].into() });
+        assert_eq!(apply_file(&mut state, &shop).unwrap(), [Unchanged]);
+
+        let pause = Some(FailureAction::Pause);
+        shop.services[0].update.parallelism = Some(2);
+        for (written, stored) in [
+            (None, pause),
+            (Some(FailureAction::Rollback), Some(FailureAction::Rollback)),
+            (pause, pause),
+            (None, None),
+        ] {
+            shop.services[0].update.failure_action = written;
+            assert_eq!(apply_file(&mut state, &shop).unwrap(), [Updated]);
+            let web = state.services().values().next().unwrap();
+            assert_eq!(web.spec.update.failure_action, stored);
+        }
     }
 
     #[test]

@@ -238,7 +238,7 @@ impl State {
             Command::ForgetFormerCas => self.forget_former_cas(),
             Command::Restore(new) => self.restore(at, new),
             Command::ForceNewCluster { member } => self.force_new_cluster(at, *member),
-            Command::RaiseLevel { level, members } => self.raise_level(*level, members),
+            Command::RaiseLevel { level, members } => self.raise_level(at, *level, members),
             Command::AskRotation { ids, now } => self.ask_rotation(context, ids, *now),
             Command::RotateAtSource { id, step } => self.apply_source_step(context, *id, step),
             Command::NoteLevel { node, level } => self.note_level(*node, *level),

@@ -27,6 +27,7 @@ mod invariants;
 mod keyring;
 mod level;
 mod member;
+mod migration;
 mod mismatch;
 mod node;
 mod node_cache;

@@ -71,14 +71,4 @@ impl State {
             effects.rows.insert(RowKey::Node(node));
         }
     }
-
-    /// Assumes that each node has cached all that it has run. Call this just before the cluster
-    /// level becomes 4.
-    pub(crate) fn begin_tracking_caches(&mut self, effects: &mut CommandEffects) {
-        let revision = self.revision();
-        for node in self.nodes.values_mut().filter(|node| !node.served.is_empty()) {
-            node.cached = node.served.iter().map(|service| (*service, revision)).collect();
-            effects.rows.insert(RowKey::Node(node.id));
-        }
-    }
 }

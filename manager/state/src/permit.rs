@@ -195,17 +195,14 @@ impl State {
         }
     }
 
-    /// Authorises a command. The cluster level must support it. For an operator, the role must
-    /// allow it and every secret and service that it touches must be in scope. Other callers were
-    /// authorised when their request arrived.
+    /// Authorises a command. For an operator, the role must allow it and every secret and service
+    /// that it touches must be in scope. Other callers were authorised when their request arrived.
     ///
     /// # Errors
-    /// [`Rejection::NeedsLevel`] if some managers may not know it.
     /// [`Rejection::NotAnOperatorCommand`] if no operator may run this command, and the errors of
     /// [`Self::admit_operator`]. [`Rejection::NotFound`] or [`Rejection::OutOfScope`] if an object is
     /// not in the operator's scope.
     pub fn permit(&self, envelope: &Envelope) -> Result<(), Rejection> {
-        self.check_level(&envelope.command)?;
         let Actor::Operator { id, .. } = &envelope.actor else {
             return Ok(());
         };

@@ -56,8 +56,10 @@ pub fn problems(visible: ScopedState<'_>, facts: &ProblemFacts) -> Vec<Problem> 
             "keyhole context inspect",
         )),
     }
-    // Without a quorum, this manager's state may be stale, and its nodes have disconnected.
-    if facts.cluster.as_ref().is_none_or(|cluster| cluster.has_quorum) {
+    // Without a quorum, this manager's state may be stale, and its nodes have disconnected. Below the
+    // floor, it has no nodes.
+    let has_quorum = facts.cluster.as_ref().is_none_or(|cluster| cluster.has_quorum);
+    if has_quorum && !collector.visible.state.is_below_floor() {
         collector.check_nodes();
         collector.check_namesakes();
         collector.check_clones();

@@ -5,7 +5,7 @@ mod message;
 
 use keyhole_domain::{
     ClusterId, LabelsError, MAX_CONSTRAINT_BYTES, MAX_CONSTRAINTS, MAX_GRANTS, NodeId,
-    SHORT_ID_LEN, Target, Version, first_release,
+    SHORT_ID_LEN, Target, Version,
 };
 
 use crate::{LookupIntent, Role};
@@ -173,10 +173,7 @@ pub enum Rejection {
     TooManyTasks { node: NodeId, limit: usize },
     #[error("task {task} belongs to another node")]
     TaskOnOtherNode { task: String },
-    #[error(
-        "{what} needs cluster level {level}: run 'keyhole cluster update --level {level}'; managers older than {} can \
-         then no longer take part", first_release(*level)
-    )]
+    #[error("{what} needs cluster level {level}")]
     NeedsLevel { what: String, level: u32 },
     #[error("the cluster is at level {current} and cannot go back to level {level}")]
     LevelDowngrade { level: u32, current: u32 },

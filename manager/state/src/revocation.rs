@@ -84,7 +84,7 @@ impl Node {
             .any(|revoked_at| revoked_at <= revision)
     }
 
-    fn add_revocation(&mut self, new: Revocation) {
+    pub(crate) fn add_revocation(&mut self, new: Revocation) {
         match self.revocations.iter_mut().find(|existing| existing.service == new.service) {
             Some(existing) => existing.merge(new),
             None => self.revocations.push(new),
@@ -252,28 +252,6 @@ impl State {
         Ok(effects)
     }
 
-    /// Seeds the nodes' records with estimates. Call this just before the cluster level becomes 3.
-    pub(crate) fn begin_tracking_revocations(&mut self, effects: &mut CommandEffects) {
-        let estimated: Vec<_> =
-            self.services.values().flat_map(|service| self.estimate_revocations(service)).collect();
-        let served = self.nodes_that_served(&self.services.keys().copied().collect());
-        for (service, nodes) in served {
-            for node in nodes {
-                if let Some(node_record) = self.nodes.get_mut(&node) {
-                    node_record.served.insert(service);
-                    effects.rows.insert(RowKey::Node(node));
-                }
-            }
-        }
-        // The nodes must confirm again, because 0.3 did not make them clear their caches.
-        let unconfirmed = Some(self.revision());
-        for (node, revocation) in estimated {
-            if let Some(node_record) = self.nodes.get_mut(&node) {
-                node_record.add_revocation(Revocation { unconfirmed, ..revocation });
-            }
-        }
-    }
-
     /// Whether the node's list of running tasks changes one of its revocations.
     pub(crate) fn revocations_need_sync(&self, node: NodeId, live: &[TaskId]) -> bool {
         self.synced_revocations(node, live) != self.stored_revocations(node)
@@ -375,7 +353,7 @@ impl State {
         }
     }
 
-    fn estimate_revocations(&self, service: &Service) -> Vec<(NodeId, Revocation)> {
+    pub(crate) fn estimate_revocations(&self, service: &Service) -> Vec<(NodeId, Revocation)> {
         let nodes = self.remembered_nodes(service.id);
         if nodes.is_empty() {
             return Vec::new();
@@ -407,7 +385,7 @@ impl State {
     }
 
     /// The nodes of a service's running tasks and of its remembered ended tasks.
-    fn remembered_nodes(&self, service: ServiceId) -> BTreeSet<NodeId> {
+    pub(crate) fn remembered_nodes(&self, service: ServiceId) -> BTreeSet<NodeId> {
         self.tasks
             .by_service(service)
             .filter(|task| task.end.as_ref().is_none_or(|end| !end.rejected))
@@ -415,7 +393,7 @@ impl State {
             .collect()
     }
 
-    fn running_task_ids(&self, node: NodeId, service: ServiceId) -> BTreeSet<TaskId> {
+    pub(crate) fn running_task_ids(&self, node: NodeId, service: ServiceId) -> BTreeSet<TaskId> {
         self.tasks_of_node(node)
             .running()
             .filter(|task| task.service == service)
@@ -425,7 +403,10 @@ impl State {
 
     /// Returns one record for each secret of these grants. If a secret has several grants, the
     /// strictest `reads=` wins.
-    fn revoked_secrets<'a>(&self, grants: impl Iterator<Item = &'a Grant>) -> Vec<RevokedSecret> {
+    pub(crate) fn revoked_secrets<'a>(
+        &self,
+        grants: impl Iterator<Item = &'a Grant>,
+    ) -> Vec<RevokedSecret> {
         let mut patterns: BTreeMap<SecretId, ReadPattern> = BTreeMap::new();
         for grant in grants {
             let pattern = patterns.entry(grant.secret).or_insert(grant.reads);

@@ -12,14 +12,12 @@ use std::time::Duration;
 
 use keyhole_domain::{
     NodeId, OnRotate, Revision, SecretId, ServiceId, TaskId, Timestamp, ValueKey, Version,
-    first_release, min_level,
+    min_level,
 };
 
 pub(crate) use self::track::VersionSwitches;
 use crate::apply::CommandEffects;
-use crate::{
-    Attempt, Command, Outcome, Rejection, RowKey, Service, ServiceSpec, State, WorkingVersions,
-};
+use crate::{Attempt, Outcome, Rejection, RowKey, Service, ServiceSpec, State, WorkingVersions};
 
 /// The time of a read is by the clock of its node.
 const CLOCK_MARGIN: Duration = Duration::from_secs(60);
@@ -372,30 +370,6 @@ impl ReplicaRef {
 }
 
 impl RolloutProgress {
-    /// Whether it has something that a manager of level 4 would drop.
-    pub(crate) fn needs_level_5(&self) -> bool {
-        self.is_proven
-            || self.has_succeeded
-            || self.findings().any(|finding| finding.follows_late_open)
-            || self.steps.iter().any(|step| step.state.is_some())
-    }
-
-    fn findings(&self) -> impl Iterator<Item = &Finding> {
-        self.pause.iter().chain(self.failure.iter().map(|failure| &failure.finding))
-    }
-
-    /// Whether it has something that a manager of level 3 would drop.
-    pub(crate) fn needs_level_4(&self) -> bool {
-        self.has_run
-            || self.is_dormant
-            || self.awaited().any(|replica| replica.owner.is_some())
-            || !self.down_before.is_empty()
-            || self.steps.iter().any(|step| step.first_read_millis.is_some())
-            || self.findings().any(|finding| {
-                finding.kind == FindingKind::FirstRunFailed || finding.replica.owner.is_some()
-            })
-    }
-
     /// The replicas that need a successor: those of the batch, and the lost ones.
     pub fn awaited(&self) -> impl Iterator<Item = &ReplicaRef> {
         let lost = self.failure.iter().flat_map(|failure| &failure.lost);
@@ -489,27 +463,10 @@ impl State {
             .find(|task| !self.supports_rollouts(task.node))?;
         Some(if self.runs_rollouts() {
             let hostname = &self.nodes.get(&task.node)?.hostname;
-            format!("node {hostname} needs Keyhole {} or later", first_release(min_level::ROLLOUTS))
+            format!("node {hostname} needs Keyhole 0.4 or later")
         } else {
             format!("the cluster is below level {}", min_level::PACED_NOTIFICATIONS)
         })
-    }
-
-    /// The commands that begin the rollouts which a cluster has missed before its raise. Level 4 has
-    /// no command for this, but the claim of a running task makes the leader look for old versions.
-    pub fn resume_suspended_rollouts(&self) -> Vec<Command> {
-        let paced = self.services.values().filter(|service| self.paces(&service.spec));
-        let running = |service: &Service| self.tasks_of_service(service.id).running().next();
-        let claims = paced.filter_map(running).map(|task| Command::ClaimTask {
-            id: task.id,
-            service: task.service,
-            node: task.node,
-            cgroup: task.cgroup.clone(),
-            pod: task.pod.clone(),
-            is_running: true,
-            succeeds: None,
-        });
-        claims.collect()
     }
 
     /// Stores the progress that the leader has assessed. A stale update is dropped, and the leader

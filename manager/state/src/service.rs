@@ -4,9 +4,9 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use keyhole_domain::{
-    Constraint, FileMode, GrantId, Labels, MAX_CONSTRAINT_BYTES, MAX_CONSTRAINTS, MAX_GRANTS,
-    PodPattern, ReadPattern, SecretId, ServiceId, ServiceName, Target, Timestamp, UpdateConfig,
-    Version, Window,
+    Constraint, FailureAction, FileMode, GrantId, Labels, MAX_CONSTRAINT_BYTES, MAX_CONSTRAINTS,
+    MAX_GRANTS, PodPattern, ReadPattern, SecretId, ServiceId, ServiceName, Target, Timestamp,
+    UpdateConfig, Version, Window,
 };
 
 use crate::{
@@ -94,6 +94,9 @@ pub struct Service {
     /// How often operators have asked to open the windows.
     pub window_requests: u64,
     pub fallback: Option<Box<Fallback>>,
+    /// Whether its failure action `pause` comes from a raise of the cluster level, and not from an
+    /// operator. A service file that sets no action keeps it.
+    pub has_inherited_pause: bool,
 }
 
 impl Service {
@@ -160,6 +163,7 @@ impl State {
             retained: Vec::new(),
             window_requests: 0,
             fallback: None,
+            has_inherited_pause: false,
         });
         // The cluster's row is written too, because it has the counter of grant ids.
         Ok(CommandEffects::rows([RowKey::Cluster, RowKey::Service(id)], Outcome::Service(id)))
@@ -271,6 +275,7 @@ impl State {
         released.extend(service.retained_grants().map(|grant| grant.secret));
         let live = self.tasks_of_service(id).running();
         service.update_retained_grants(&spec.grants, running, live.map(|task| task.id));
+        service.has_inherited_pause &= spec.update.failure_action == Some(FailureAction::Pause);
         let dropped = service.previous.replace(std::mem::replace(&mut service.spec, spec));
         service.updated_at = at;
         service.index = index;

@@ -73,6 +73,7 @@ fn service(n: usize, nodes: usize) -> [Row; 2] {
         previous: None,
         retained: Vec::new(),
         window_requests: 0,
+        has_inherited_pause: false,
         fallback: None,
     };
     let task = Task {

@@ -10,7 +10,7 @@ use keyhole_tests::{
 use rcgen::{CertificateParams, KeyPair};
 use rustix::process::Signal;
 
-use crate::compatibility::levels::{old_data, remove_absent_manager};
+use crate::compatibility::levels::old_data;
 use crate::rotator::postgres::PostgresFixture;
 use crate::status::overview::DAY;
 
@@ -28,12 +28,14 @@ struct Month {
 
 impl Month {
     fn begin() -> Self {
-        let test_env = old_data("absent-manager");
+        let test_env = old_data("old-levels", "case-sensitive");
         let clock = Clock::new(test_env.dir().join("clock"));
         let cluster = Cluster::start_with_vars(test_env, &[], clock.environment());
-        remove_absent_manager(&cluster);
+        cluster.ok(["cluster", "update", "--level", "7"]);
+        cluster.ok(["service", "rm", "web", "upper"]);
+        cluster.ok(["node", "rm", "golden"]);
+        cluster.ok(["cluster", "ca", "--rotate"]);
         wait_for_ca(&cluster, 1);
-        cluster.ok(["service", "rm", "web"]);
         cluster.ok(["cluster", "update", "--unconstrained", "allow"]);
         let node =
             cluster.node_with(NodeOptions { env: clock.environment(), ..NodeOptions::default() });
@@ -156,8 +158,6 @@ fn a_normal_month_is_quiet() {
     let mut servers = vec![month.start_server(), month.start_server()];
     let rotator = month.start_rotator();
     let clients = month.shop.clients(4);
-    // The raise from level 4 warns of fallbacks.
-    assert_eq!(month.attempt("cluster update --level 6").code, 0);
     month.finish("the upgrade");
 
     month.keyhole("secret rotate --generate --wait=read pw");

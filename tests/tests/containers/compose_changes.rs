@@ -1,5 +1,5 @@
-//! Day-two use of `keyhole docker compose`: alongside an operator's changes, with real-world files,
-//! and below cluster level 2. `docker_oracle` covers what can be compared with plain Docker.
+//! Day-two use of `keyhole docker compose`: alongside an operator's changes, and with real-world
+//! files. `docker_oracle` covers what can be compared with plain Docker.
 
 use keyhole_tests::{Cluster, in_task_directories, run, wait};
 use rustix::process::Signal;
@@ -210,13 +210,9 @@ fn project_files_are_found_and_imported_unchanged() {
 
 #[test]
 #[ignore = "needs root"]
-fn a_project_needs_level_2_and_can_have_an_empty_value() {
+fn a_project_can_have_an_empty_value() {
     in_task_directories(|| {
-        let shop =
-            shop(crate::compatibility::levels::old_cluster("case-sensitive"), "secrets: [pw, key]");
-        let output = shop.run("up -d", b"");
-        assert!(output.code == 125 && output.stderr.contains("--level 2"), "{output:?}");
-        shop.machine.cluster.ok(["cluster", "update", "--level", "4"]);
+        let shop = shop(Cluster::start(), "secrets: [pw, key]");
         let output = shop.run("up -d", b"");
         assert_eq!(output.code, 0, "{output:?}");
         shop.machine.cluster.ok(["secret", "rotate", "--allow-empty", "shop_pw", "/dev/null"]);

@@ -285,6 +285,6 @@ fn no_read_fails_in_an_upgrade_from_the_previous_release_or_on_the_way_back() {
         }
         machine.ok("keyhole node status --wait");
     }
-    machine.ok("keyhole cluster update --level 6");
+    machine.ok("keyhole cluster update --level 7");
     stop_reader(&machine);
 }

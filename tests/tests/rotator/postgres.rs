@@ -385,27 +385,6 @@ fn a_leak_a_removal_and_a_restored_backup_leave_working_passwords() {
 
 #[test]
 #[ignore = "needs root"]
-fn no_password_is_revoked_below_level_3() {
-    let cluster = crate::compatibility::levels::old_cluster("absent-manager");
-    let shop = PostgresFixture::on(Machine { node: cluster.node(), cluster });
-    let _rotator = shop.rotator();
-    let can_log_in = || shop.as_admin("SELECT rolcanlogin FROM pg_roles WHERE rolname = 'shop_a'");
-    shop.machine.wait_until("the first credential", || shop.list("{{.Version}}") == "1\n");
-
-    shop.machine.cluster.ok(["secret", "rotate", "--wait=false", "db"]);
-    wait::until_within(MINUTE, "the reason", || match shop.list("{{.Problem}}") {
-        problem if problem.contains("unknown below cluster level 4") => Ok(()),
-        other => Err(other),
-    });
-    assert_eq!(can_log_in(), "t");
-    crate::compatibility::levels::remove_absent_manager(&shop.machine.cluster);
-    wait::until_within(MINUTE, "the revocation", || {
-        (can_log_in() == "f").ok_or_else(|| shop.list("{{.Problem}}"))
-    });
-}
-
-#[test]
-#[ignore = "needs root"]
 fn an_open_session_keeps_no_password_alive_but_a_copy_does() {
     let shop = PostgresFixture::open();
     let _rotator = shop.rotator();

@@ -249,7 +249,7 @@ pub(super) fn upgrade(site: &Site) {
         site.install(host, Release::Current);
     }
     site.install(laptop, Release::Current);
-    laptop.ok("keyhole cluster update --level 6");
+    laptop.ok("keyhole cluster update --level 7");
     site.log("the site runs the current release");
 
     laptop.ok("keyhole service update --update-failure-action rollback web");

@@ -40,7 +40,7 @@ pub struct ClusterUpdateArgs {
     /// Require an unlock key when a manager starts
     #[arg(long, value_name = "BOOL", num_args = 0..=1, default_missing_value = "true")]
     autolock: Option<bool>,
-    /// Enable a release's new features after upgrading all managers; cannot be undone
+    /// Raise the cluster level now, not an hour after the last manager's upgrade; cannot be undone
     #[arg(long, value_name = "N", value_parser = clap::value_parser!(u32).range(1..))]
     level: Option<u32>,
     /// Do not ask for confirmation if tasks would lose secrets or nodes would be locked out

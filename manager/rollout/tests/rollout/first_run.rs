@@ -2,10 +2,10 @@
 
 use keyhole_domain::{ValueKey, Version};
 use keyhole_rollout::{ExitStatus, Phase};
+use keyhole_state::Platform;
 use keyhole_state::problems::ProblemKind;
-use keyhole_state::{Command, Platform, Rejection, RolloutProgress, RolloutUpdate};
 
-use crate::world::{Value, World, secret, service};
+use crate::world::{Value, World, secret};
 
 fn stopped_service(platform: Platform, on_rotate: &str) -> World {
     let mut world = World::new(platform, on_rotate);
@@ -71,15 +71,4 @@ fn an_active_one_shot_unit_is_reported_while_it_has_another_version() {
         world.roll_back(Version::FIRST);
         assert_eq!((world.problems(), world.orders.len()), (vec![], 0));
     }
-}
-
-#[test]
-fn level_3_refuses_the_record_of_a_first_run() {
-    let mut world = World::at_level(3, Platform::Unit, "restart");
-    world.rotate(Value::Good);
-    let progress = Some(RolloutProgress { has_run: true, ..Default::default() });
-    let updates =
-        vec![RolloutUpdate { service: service(), expected: world.state.index(), progress }];
-    let result = world.try_run(Command::UpdateRollouts { updates });
-    assert!(matches!(result, Err(Rejection::NeedsLevel { level: 4, .. })), "{result:?}");
 }

@@ -422,13 +422,12 @@ fn a_start_with_cached_values_does_not_pause_a_rollback() {
 }
 
 #[test]
-fn a_change_at_level_3_is_rolled_out_after_the_raise() {
-    for on_rotate in ["restart", "reload"] {
-        let mut world = World::at_level(3, Platform::Unit, on_rotate);
+fn a_change_that_an_old_cluster_has_missed_is_rolled_out_after_the_raise() {
+    for (level, on_rotate) in [(2, "restart"), (3, "restart"), (3, "reload")] {
+        let mut world = World::at_level(level, Platform::Unit, on_rotate);
         world.rotate(Value::Good);
-        world.wait(3600);
-        assert_eq!(world.orders, []);
-        world.try_run(Command::RaiseLevel { level: 4, members: [1].into() }).unwrap();
+        world.now.0 += 3_600_000_000_000;
+        world.try_run(Command::RaiseLevel { level: 7, members: [1].into() }).unwrap();
         world.wait(60);
         assert_eq!((world.serving(), world.problems()), (vec![world.current(); 3], vec![]));
     }

@@ -3,8 +3,8 @@
 mod machines;
 
 use keyhole_domain::{
-    FailureAction, FileMode, Labels, NodeId, OnRotate, Revision, SecretId, ServiceId, TaskId,
-    Timestamp, ValueKey, Version,
+    FailureAction, FileMode, Labels, NEWEST_LEVEL, NodeId, OnRotate, Revision, SecretId, ServiceId,
+    TaskId, Timestamp, ValueKey, Version,
 };
 use keyhole_rollout::{Exit, FailedRestart, Phase, Receipt, ReplicaState, Report};
 use keyhole_state::problems::{Problem, ProblemFacts, ProblemKind};
@@ -83,7 +83,7 @@ fn sealed() -> SealedValue {
 
 impl World {
     pub(crate) fn new(platform: Platform, on_rotate: &str) -> Self {
-        Self::at_level(5, platform, on_rotate)
+        Self::at_level(NEWEST_LEVEL, platform, on_rotate)
     }
 
     pub(crate) fn at_level(level: u32, platform: Platform, on_rotate: &str) -> Self {
@@ -139,7 +139,7 @@ impl World {
         for number in 1..=3 {
             let node = NodeId::from_entropy([number; 16]);
             world.run(Command::JoinNode(NewNode::new(node, format!("host{number}"))));
-            world.run(Command::NoteLevel { node, level });
+            world.run(Command::NoteLevel { node, level: NEWEST_LEVEL });
             world.add_machine(node);
         }
         world.now.0 += 3600 * SECOND;

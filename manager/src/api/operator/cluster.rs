@@ -1,25 +1,20 @@
 //! Shows the cluster's status, changes its settings, and replaces its value key, root CA and join
 //! tokens.
 
-use std::collections::BTreeSet;
-
-use keyhole_domain::{JoinTerms, min_level};
+use keyhole_domain::{JoinTerms, NEWEST_LEVEL, min_level};
 use keyhole_proto::v1;
-use keyhole_state::plan::level::{LevelPlan, plan_level};
-use keyhole_state::{
-    ClusterChange, Command, Member, Rejection, State, TokenRole, UnconstrainedPolicy,
-};
+use keyhole_state::{ClusterChange, Command, Rejection, State, TokenRole, UnconstrainedPolicy};
 use tonic::Status;
 
 use super::cluster_info::describe;
-use super::store_keys;
+use super::{store_keys, to_status};
 use crate::authz::{Authorized, act};
 use crate::background::root_ca::ca_rotation_blocker;
 use crate::ca::{self, CaError, ImportedCa};
+use crate::level::poll_raise;
 use crate::manager::{CommandRefusal, MAX_PROPOSE_ATTEMPTS, Manager};
-use crate::peer_reports::ClusterSessions;
 use crate::seal::next_value_key;
-use crate::status::{internal, invalid, rejected};
+use crate::status::{internal, invalid};
 use crate::values::input_opener;
 use crate::{clock, labels};
 
@@ -69,46 +64,32 @@ pub(super) async fn update(
     Ok(v1::ClusterInfo { warnings, ..describe(manager, by).await? })
 }
 
-/// Raises the cluster level if every manager supports it, including learners. Returns the warnings.
+/// Raises the cluster level without waiting for the automatic raise. Returns a warning.
 async fn raise_level(
     manager: &Manager,
     by: &Authorized<act::UpdateCluster>,
     level: u32,
-) -> Reply<Vec<String>> {
-    let warnings = match manager.view_latest(by, |state| plan_level(state, level)).await? {
-        LevelPlan::Raise { warnings } => warnings,
-        LevelPlan::Keep { warning } => return Ok(vec![warning]),
-    };
-    let sessions = ClusterSessions::gather(manager, BTreeSet::new()).await;
-    let (members, blockers) = manager.view(by, |state| {
-        let blockers: Vec<String> = state
-            .members()
-            .values()
-            .filter_map(|member| level_blocker(&sessions, member, level))
-            .collect();
-        (state.members().keys().copied().collect(), blockers)
-    });
-    if !blockers.is_empty() {
+) -> Reply<Option<String>> {
+    if level > NEWEST_LEVEL {
         return Err(Status::failed_precondition(format!(
-            "not all managers support cluster level {level}: {}. Upgrade or start them, or remove \
-             them with 'keyhole manager rm'",
-            blockers.join("; ")
+            "this manager runs keyhole {}, which supports levels up to {NEWEST_LEVEL}; upgrade all \
+             managers first",
+            env!("CARGO_PKG_VERSION")
         )));
     }
-    manager.propose(by, Command::RaiseLevel { level, members }).await?;
-    Ok(warnings)
-}
-
-/// Why `member` keeps the cluster from reaching `level`.
-fn level_blocker(sessions: &ClusterSessions, member: &Member, level: u32) -> Option<String> {
-    let name = format!("{} ({})", member.hostname, member.address);
-    match (sessions.level(member.id), sessions.version(member.id)) {
-        (Some(supported), _) if supported >= level => None,
-        (Some(supported), Some(version)) => {
-            Some(format!("{name} runs keyhole {version}, which supports levels up to {supported}"))
-        }
-        _ => Some(format!("{name} is unreachable")),
+    let current = manager.view(by, State::level);
+    // This is no error, so that an older playbook still runs.
+    if level < current {
+        return Ok(Some(format!(
+            "the cluster stays at level {current}, which includes all features of level {level}"
+        )));
     }
+    if level > current
+        && let Some(pending) = poll_raise(manager, by).await
+    {
+        manager.propose(by, pending.requested_command(level).map_err(to_status)?).await?;
+    }
+    Ok(None)
 }
 
 /// Generates a new value key, the key that protects the values of all secrets. In the background, the
@@ -208,7 +189,6 @@ pub(super) async fn join_token(
         let lifetime_seconds = u32::try_from(request.seconds).ok().filter(|seconds| *seconds != 0);
         Command::ShowGroupToken { terms: terms.clone(), lifetime_seconds }
     };
-    manager.view(by, |state| state.check_level(&show)).map_err(|error| rejected(&error))?;
     if request.rotate {
         rotate_token(manager, by, role).await?;
     }

@@ -37,7 +37,12 @@ pub(super) async fn find_managers(
     by: &Authorized<act::FindManagers>,
     _: v1::FindManagersRequest,
 ) -> Reply<v1::FoundManagers> {
-    // Every command of a context begins with this request.
+    // Every command of a context begins with this request. After a refusal, it tries the other managers.
+    let has_older_manager =
+        manager.raise_watch.lock().pending.as_ref().is_some_and(|raise| raise.has_older_manager);
+    if has_older_manager && manager.view(by, State::is_below_floor) {
+        return Err(manager.level_refusal());
+    }
     operator_copies::record_if_older(manager, by).await;
     Ok(v1::FoundManagers { managers: manager.view(by, voter_addresses) })
 }

@@ -2,9 +2,11 @@
 
 use std::collections::BTreeSet;
 
+use crate::level::poll_raise;
 use keyhole_domain::{NodeId, SecretId, Timestamp, ValueKey, Version, min_level};
 use keyhole_evidence::{HolderCheck, revoked_secrets};
 use keyhole_proto::v1;
+use keyhole_state::plan::level::PendingRaise;
 use keyhole_state::problems::{
     ClusterFacts, EXPIRY_WARNING_NANOS, Expiry, ManagerFacts, NodePollResult, OldVersionUse,
     Outage, Problem, ProblemFacts, ProblemKind, RefusedStart, RotatorFacts, SectionFacts,
@@ -50,8 +52,9 @@ pub(crate) async fn list(
             Ok(None)
         }
     };
-    let (cluster, sessions, answers) = tokio::join!(
+    let (cluster, raise, sessions, answers) = tokio::join!(
         cluster,
+        poll_raise(manager, by),
         ClusterSessions::gather_detailed(manager),
         node_reports::poll_nodes(manager, request, &nodes)
     );
@@ -59,7 +62,7 @@ pub(crate) async fn list(
 
     let mut facts = ProblemFacts {
         now: clock::now(),
-        cluster: cluster.as_ref().map(|cluster| cluster_facts(cluster, is_current)),
+        cluster: cluster.as_ref().map(|cluster| cluster_facts(cluster, is_current, raise)),
         nodes: nodes
             .iter()
             .map(|node| (*node, classify_answer(*node, &sessions, &answers)))
@@ -141,7 +144,11 @@ pub(super) fn locked_list(cluster: v1::ClusterInfo) -> v1::ProblemList {
     }
 }
 
-fn cluster_facts(cluster: &v1::ClusterInfo, is_current: bool) -> ClusterFacts {
+fn cluster_facts(
+    cluster: &v1::ClusterInfo,
+    is_current: bool,
+    raise: Option<PendingRaise>,
+) -> ClusterFacts {
     let health = match cluster.health.as_str() {
         "ok" if !is_current => "no leader has confirmed that this manager has the newest changes",
         health => health,
@@ -152,6 +159,7 @@ fn cluster_facts(cluster: &v1::ClusterInfo, is_current: bool) -> ClusterFacts {
         managers: cluster.managers.iter().map(manager_facts).collect(),
         ca_expiry: Timestamp(cluster.ca_expires_at),
         certificate_expiry: Timestamp(cluster.certificate_expires_at),
+        raise,
     }
 }
 

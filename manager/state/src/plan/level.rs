@@ -1,78 +1,189 @@
-//! Plans `cluster update --level`.
+//! Decides when the cluster moves to the newest level, and says what holds it up.
+//!
+//! | level | the raise comes |
+//! |---|---|
+//! | from the floor up | when all managers have run this release for [`DOWNGRADE_PERIOD`] |
+//! | below the floor | when the upgraded managers are a majority of the voters, and all others have been silent for [`SILENCE_TIMEOUT`] |
+//!
+//! Below the floor, nothing can wait for a dead manager, because an upgraded one cannot remove it.
+//!
+//! Invariant: no automatic raise changes which nodes get a service.
 
-use keyhole_domain::min_level;
+use std::collections::{BTreeMap, BTreeSet};
+use std::time::Duration;
 
-use crate::State;
+use keyhole_domain::{NEWEST_LEVEL, PREVIOUS_RELEASE};
 
-/// What a request for a cluster level does.
-#[derive(Debug, PartialEq, Eq)]
-pub enum LevelPlan {
-    Raise {
-        warnings: Vec<String>,
+use super::PlanError;
+use crate::problems::{Problem, ProblemKind};
+use crate::{Command, Member, State};
+
+/// How long the previous release can be installed again after the last manager's upgrade.
+pub const DOWNGRADE_PERIOD: Duration = Duration::from_hours(1);
+/// An older manager that restarts or is slow answers within this time.
+pub const SILENCE_TIMEOUT: Duration = Duration::from_mins(1);
+
+/// What a manager has just said about its program.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub enum ManagerRelease {
+    Running {
+        version: String,
+        /// The highest cluster level that it supports.
+        level: u32,
+        uptime: Duration,
     },
-    /// The cluster is above that level. This is no error, so that an older playbook still runs.
-    Keep {
-        warning: String,
-    },
+    /// It has not answered for at least this long.
+    Silent(Duration),
 }
 
-pub fn plan_level(state: &State, level: u32) -> LevelPlan {
-    let current = state.level();
-    if level < current {
-        let warning = format!(
-            "the cluster stays at level {current}, which includes all features of level {level}"
-        );
-        return LevelPlan::Keep { warning };
-    }
-    let turns_fallbacks_on = current < min_level::FALLBACKS && level >= min_level::FALLBACKS;
-    let warnings = if turns_fallbacks_on { fallback_warnings(state) } else { Vec::new() };
-    LevelPlan::Raise { warnings }
+/// The raise of a cluster that is not at the newest level yet.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct PendingRaise {
+    current: u32,
+    is_below_floor: bool,
+    members: BTreeSet<u64>,
+    /// The managers that are not known to support the newest level, each with the reason.
+    holdouts: Vec<String>,
+    /// Whether one of them is running.
+    pub has_older_manager: bool,
+    /// The time until the raise. `None` if that depends on the holdouts.
+    remaining: Option<Duration>,
+    /// How the raise would change the nodes of a service.
+    placement: Option<String>,
 }
 
-/// Lists single replicas too, because their number can change at any time.
-fn fallback_warnings(state: &State) -> Vec<String> {
-    let mut warnings = vec![
-        "from now on, a service with --on-rotate and several replicas falls back to its last \
-         working versions when a new value fails. That breaks a script that rotates a password \
-         before it changes the database. Alert rules that were copied from Keyhole 0.5 do not \
-         report a fallback"
-            .to_owned(),
-    ];
-    let services = state.services().values().filter(|service| service.spec.on_rotate().is_some());
-    let mut names = Vec::from_iter(services.map(|service| service.name.as_str()));
-    names.sort_unstable();
-    if !names.is_empty() {
-        warnings.push(format!(
-            "with several replicas, these services may now fall back: {}",
-            names.join(", ")
-        ));
-        warnings.push(format!(
-            "to let them pause as before, add update-failure-action = \"pause\" to those that are \
-             in a service file, and run: for service in {}; do keyhole service update \
-             --update-failure-action pause $service; done",
-            names.join(" ")
-        ));
+impl PendingRaise {
+    /// `releases` is by Raft id. Returns `None` if there is nothing to raise.
+    pub fn new(state: &State, releases: &BTreeMap<u64, ManagerRelease>) -> Option<Self> {
+        if state.cluster().is_none() || state.level() >= NEWEST_LEVEL {
+            return None;
+        }
+        let mut holdouts = Vec::new();
+        let mut has_older_manager = false;
+        let mut upgraded_voters = 0;
+        let mut shortest_uptime = Duration::MAX;
+        let mut shortest_silence = Duration::MAX;
+        for Member { id, hostname, address, voter, .. } in state.members().values() {
+            match releases.get(id).unwrap_or(&ManagerRelease::Silent(Duration::ZERO)) {
+                ManagerRelease::Running { level, uptime, .. } if *level >= NEWEST_LEVEL => {
+                    upgraded_voters += usize::from(*voter);
+                    shortest_uptime = shortest_uptime.min(*uptime);
+                }
+                ManagerRelease::Running { version, .. } => {
+                    has_older_manager = true;
+                    holdouts.push(format!("{hostname} ({address}) runs keyhole {version}"));
+                }
+                ManagerRelease::Silent(silence) => {
+                    shortest_silence = shortest_silence.min(*silence);
+                    holdouts.push(format!("{hostname} ({address}) is unreachable"));
+                }
+            }
+        }
+        let remaining = if state.is_below_floor() {
+            let can_proceed = !has_older_manager && upgraded_voters > state.voters().len() / 2;
+            can_proceed.then(|| SILENCE_TIMEOUT.saturating_sub(shortest_silence))
+        } else {
+            holdouts.is_empty().then(|| DOWNGRADE_PERIOD.saturating_sub(shortest_uptime))
+        };
+        let placement = state.case_sensitive_placement().map(|(service, node)| {
+            format!("whether node {} gets service {}", node.hostname, service.name)
+        });
+        Some(Self {
+            current: state.level(),
+            is_below_floor: state.is_below_floor(),
+            members: state.members().keys().copied().collect(),
+            holdouts,
+            has_older_manager,
+            remaining,
+            placement,
+        })
     }
-    warnings
+
+    /// The command of the automatic raise, if its time has come.
+    pub fn due_command(&self) -> Option<Command> {
+        let is_due = self.remaining == Some(Duration::ZERO) && self.placement.is_none();
+        is_due.then(|| self.command(NEWEST_LEVEL))
+    }
+
+    /// The command of `cluster update --level`, for a level above the current one.
+    pub fn requested_command(&self, level: u32) -> Result<Command, PlanError> {
+        if !self.holdouts.is_empty() && self.remaining != Some(Duration::ZERO) {
+            let (outlook, command) = self.outlook();
+            let message = format!("cannot raise the cluster level yet: {outlook}: {command}");
+            return Err(PlanError::FailedPrecondition(message));
+        }
+        // Only the raise to the newest level keeps old services from falling back.
+        Ok(self.command(if self.is_below_floor { NEWEST_LEVEL } else { level }))
+    }
+
+    fn command(&self, level: u32) -> Command {
+        Command::RaiseLevel { level, members: self.members.clone() }
+    }
+
+    /// Why a request is refused that needs a higher level. It names no service, because its reader may
+    /// have a scope.
+    pub fn refusal(&self) -> String {
+        let (outlook, command) = self.outlook();
+        format!("this request needs cluster level {NEWEST_LEVEL}; {outlook}: {command}")
+    }
+
+    /// The line of `keyhole status`.
+    pub fn problem(&self) -> Problem {
+        let (mut text, command) = self.outlook();
+        if !self.is_below_floor {
+            return Problem::new(ProblemKind::Upgrade, "", text, command);
+        }
+        text.insert_str(0, "upgraded managers serve no nodes and accept no changes yet; ");
+        if let Some(placement) = &self.placement {
+            text.insert_str(0, &format!("the next level changes {placement}, and "));
+        }
+        Problem::new(ProblemKind::Cluster, "", text, command)
+    }
+
+    /// When the raise comes or who holds it up, and the command that the text leads to.
+    fn outlook(&self) -> (String, String) {
+        let moves = format!("the cluster moves from level {} to {NEWEST_LEVEL}", self.current);
+        let holdouts = self.holdouts.join(", and ");
+        let raise = format!("keyhole cluster update --level {NEWEST_LEVEL}");
+        let list = "keyhole manager ls".to_owned();
+        match (self.remaining, self.is_below_floor) {
+            (None, true) => (
+                format!(
+                    "{moves} once most voting managers are upgraded and no older one has answered \
+                     for a minute, but {holdouts}; upgrade or start each such manager, and see"
+                ),
+                list,
+            ),
+            (None, false) => (
+                format!(
+                    "{moves} once all managers have been upgraded for an hour, but {holdouts}; \
+                     upgrade, start or remove each such manager, and see"
+                ),
+                list,
+            ),
+            (Some(remaining), true) if !remaining.is_zero() || self.placement.is_none() => {
+                let seconds = remaining.as_secs() + 1;
+                let reason = if holdouts.is_empty() { "all are upgraded" } else { &holdouts };
+                (format!("{moves} in {seconds} s, unless an older manager answers; {reason}"), list)
+            }
+            (Some(_), true) => (
+                format!(
+                    "{moves} only at your request, because host names in constraints then ignore \
+                     case; to accept that, and correct constraints afterwards"
+                ),
+                raise,
+            ),
+            (Some(remaining), false) => (
+                format!(
+                    "{moves} in {} min, and keyhole {PREVIOUS_RELEASE} cannot be installed again \
+                     after that; to move now",
+                    remaining.as_secs().div_ceil(60).max(1)
+                ),
+                raise,
+            ),
+        }
+    }
 }
 
 #[cfg(test)]
-mod tests {
-    use super::*;
-    use crate::Command;
-    use crate::plan::testing::TestCluster;
-
-    #[test]
-    fn only_a_raise_across_level_5_warns_of_fallbacks() {
-        let (mut cluster, []) = TestCluster::with_secrets([]);
-        let warnings = |state: &State, level| match plan_level(state, level) {
-            LevelPlan::Raise { warnings } => warnings.len(),
-            keep => panic!("{keep:?}"),
-        };
-        assert_eq!([3, 4, 5, 6].map(|level| warnings(&cluster.state, level)), [0, 0, 1, 1]);
-
-        cluster.apply(Command::RaiseLevel { level: 5, members: [1].into() });
-        assert_eq!([5, 6].map(|level| warnings(&cluster.state, level)), [0, 0]);
-        assert!(matches!(plan_level(&cluster.state, 4), LevelPlan::Keep { .. }));
-    }
-}
+mod tests;

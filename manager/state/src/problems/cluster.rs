@@ -1,11 +1,12 @@
 //! Cluster-wide problems: quorum, managers, certificates, backups and the quota.
 
-use keyhole_domain::{AUTOMATIC_LEVEL, NEWEST_LEVEL, first_release, shell_quote, time_argument};
+use keyhole_domain::{shell_quote, time_argument};
 
 use super::{
     ClusterFacts, Collector, DAY_NANOS, HOUR_NANOS, ManagerFacts, Outage, Problem, ProblemKind,
     SECOND_NANOS, Symptom, expiry_warning_nanos, short_duration,
 };
+use crate::plan::level::PendingRaise;
 use crate::{Cluster, ForcedRemoval, Operator, Role, ShredProgress};
 
 /// How early the root CA is listed. All machines need new certificates after its replacement.
@@ -36,7 +37,10 @@ impl Collector<'_> {
             return;
         }
         let Some(cluster) = self.visible.state.cluster() else { return };
-        self.check_level();
+        self.problems.extend(facts.raise.as_ref().map(PendingRaise::problem));
+        if self.visible.state.is_below_floor() {
+            return;
+        }
         self.check_store_keys(facts);
         self.check_rejoined_nodes(&cluster.forced_removals);
         self.check_certificates(facts);
@@ -47,36 +51,6 @@ impl Collector<'_> {
         self.check_manager_token(cluster);
         self.check_group_tokens(cluster);
         self.check_quota(cluster);
-    }
-
-    fn check_level(&mut self) {
-        let state = self.visible.state;
-        if state.runs_rollouts() {
-            return;
-        }
-        let (cause, command) = match state.case_sensitive_placement() {
-            Some((service, node)) => (
-                format!(
-                    "the next level ignores the case of host names, which changes whether node {} \
-                     gets service {}; correct that service's constraints, or accept the change",
-                    node.hostname, service.name
-                ),
-                format!("keyhole cluster update --level {AUTOMATIC_LEVEL}"),
-            ),
-            None => (
-                format!(
-                    "it moves to level {AUTOMATIC_LEVEL} once all managers are reachable and run {}",
-                    first_release(NEWEST_LEVEL)
-                ),
-                "keyhole manager ls".to_owned(),
-            ),
-        };
-        let text = format!(
-            "reloads and restarts are suspended and the health of services is unknown, because the \
-             cluster is at level {}; {cause}",
-            state.level()
-        );
-        self.add(Problem::new(ProblemKind::Restart, "", text, command));
     }
 
     fn check_quorum(&mut self, facts: &ClusterFacts) {

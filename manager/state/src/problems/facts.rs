@@ -9,6 +9,7 @@ use keyhole_domain::{
 };
 
 use super::{FallbackOutlook, Problem};
+use crate::plan::level::PendingRaise;
 
 /// Everything gathered for one problem list.
 #[derive(Debug, Clone, Default)]
@@ -119,6 +120,8 @@ pub struct ClusterFacts {
     pub ca_expiry: Timestamp,
     /// When this manager's certificate expires.
     pub certificate_expiry: Timestamp,
+    /// `None` at the newest cluster level.
+    pub raise: Option<PendingRaise>,
 }
 
 /// The state of one manager.

@@ -155,6 +155,8 @@ kinds! {
     /// The join token for managers was shown long ago. This is only a note, because scripts may
     /// need the token.
     OldToken "old_token" "OLD TOKEN" Note;
+    /// The cluster has yet to move to the newest level.
+    Upgrade "upgrade" "UPGRADE" Note;
     /// The caller may not see everything.
     NotShown "not_shown" "NOT SHOWN" Note;
 }

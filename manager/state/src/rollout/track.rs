@@ -274,7 +274,7 @@ impl State {
 
     /// A task that started from its node's cache may hold any old version. Returns the secrets that
     /// need a new rollout.
-    fn track_late_task(
+    pub(crate) fn track_late_task(
         &mut self,
         id: ServiceId,
         effects: &mut CommandEffects,

@@ -38,7 +38,7 @@ fn a_secret_is_listed_while_it_has_an_expiry_date_also_after_a_restart() {
 }
 
 #[test]
-fn a_date_needs_level_4_and_stays_with_its_version() {
+fn a_date_stays_with_its_version() {
     let mut cluster = Cluster::new();
     cluster.create(1, "site").unwrap();
     let id = cluster.secret(1).id;
@@ -47,12 +47,6 @@ fn a_date_needs_level_4_and_stays_with_its_version() {
     let items = vec![RotateItem { id, version, value: dated }];
     let rotate = Command::RotateSecrets { items, results: Vec::new(), mismatches: Vec::new() };
     let redate = Command::SetExpiry { id, version, at: Timestamp(6) };
-    cluster.run(Command::RaiseLevel { level: 3, members: [1].into() }).unwrap();
-    for command in [&rotate, &redate] {
-        let refusal = cluster.run(command.clone()).unwrap_err();
-        assert!(matches!(refusal, Rejection::NeedsLevel { level: 4, .. }), "{refusal}");
-    }
-
     cluster.run(Command::RaiseLevel { level: 4, members: [1].into() }).unwrap();
     let dates = |cluster: &Cluster| Vec::from_iter(cluster.secret(1).expiries());
     cluster.run(rotate).unwrap();

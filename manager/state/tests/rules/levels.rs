@@ -1,4 +1,4 @@
-//! The cluster level: managers refuse features that belong to a higher level.
+//! The cluster level, and the rules by which old logs are replayed.
 
 use keyhole_domain::{
     Constraint, DEFAULT_QUOTA_BYTES, KEPT_VERSIONS, MAX_CONSTRAINT_BYTES, MAX_CONSTRAINTS,
@@ -37,21 +37,20 @@ fn the_level_rises_only_with_all_members_and_never_falls() {
 }
 
 #[test]
-fn a_hidden_target_needs_level_1_and_the_error_says_how_to_get_there() {
-    let mut cluster = Cluster::new();
-    cluster.create(1, "pw").unwrap();
-    let hidden = || vec![grant(1, "app/.env", None)];
-    let refused = cluster.create_service(1, hidden(), &[]).unwrap_err();
-    assert_eq!(
-        refused.to_string(),
-        "the target app/.env needs cluster level 1: run 'keyhole cluster update --level 1'; managers older than 0.2 can \
-         then no longer take part"
-    );
-    cluster.create_service(1, vec![], &[]).unwrap();
-    assert_eq!(cluster.update(1, hidden()), Err(refused));
-    assert!(report_level(&mut cluster, 1, 1).is_err(), "older managers do not know this command");
-    raise(&mut cluster, 1, &[1]).unwrap();
-    cluster.update(1, hidden()).unwrap();
+fn below_the_floor_only_a_raise_and_the_records_of_backups_and_audit_logs_are_proposed() {
+    let allowed = [
+        Command::RaiseLevel { level: NEWEST_LEVEL, members: [1].into() },
+        Command::NoteBackup { recipients: Vec::new() },
+        Command::NoteAuditHead { member: 1, seq: 1, hash: [0; 32] },
+    ];
+    for level in 0..=NEWEST_LEVEL {
+        let mut cluster = Cluster::new();
+        raise(&mut cluster, level, &[1]).unwrap();
+        assert!(allowed.iter().all(|command| cluster.state.level_allows(command)));
+        assert_eq!(cluster.state.level_allows(&Command::Shred), level >= 5);
+        // An older manager may have proposed it.
+        cluster.create(1, "pw").unwrap();
+    }
 }
 
 /// A downgraded node loses only the tasks that its release cannot serve.
@@ -225,7 +224,7 @@ fn a_running_task_waits_until_its_node_is_active_and_admitted() {
 }
 
 #[test]
-fn a_window_needs_level_4_of_the_cluster_and_of_each_node() {
+fn a_window_needs_level_4_of_each_node() {
     let windowed = || vec![GrantRequest { window: "1m".parse().unwrap(), ..grant(1, "pw", None) }];
     let mut cluster = Cluster::new();
     raise(&mut cluster, 3, &[1]).unwrap();
@@ -233,7 +232,6 @@ fn a_window_needs_level_4_of_the_cluster_and_of_each_node() {
     cluster.create_service(1, vec![grant(1, "pw", None)], &[]).unwrap();
     cluster.join(5);
     cluster.claim(1, 1, 5).unwrap();
-    assert!(matches!(cluster.update(1, windowed()), Err(Rejection::NeedsLevel { level: 4, .. })));
     raise(&mut cluster, 4, &[1]).unwrap();
     assert!(matches!(cluster.update(1, windowed()), Err(Rejection::WindowOnOlderNode { .. })));
 

@@ -6,6 +6,7 @@ mod expiries;
 mod fleet;
 mod levels;
 mod managers;
+mod migration;
 mod naming;
 mod pods;
 mod retained;

@@ -130,12 +130,3 @@ fn nodes_are_found_by_their_name_in_any_case_until_they_are_replaced() {
     assert_eq!(found, [2, 3].map(|n| NodeId::from_entropy(id(n))));
 }
 
-#[test]
-fn pods_and_their_machines_need_level_2() {
-    let mut cluster = Cluster::new();
-    cluster.run(Command::RaiseLevel { level: 1, members: [1].into() }).unwrap();
-    cluster.create(1, "db").unwrap();
-    for refused in [create_service(&mut cluster, 1, &["shop/web"]), join(&mut cluster, 1, "one")] {
-        assert!(refused.unwrap_err().to_string().contains("level 2"));
-    }
-}

@@ -102,27 +102,9 @@ fn an_operators_change_reaches_the_tasks_that_keep_their_grants() {
 }
 
 #[test]
-fn docker_features_need_level_2() {
+fn imported_versions_are_kept_from_level_2_on() {
     for (level, is_supported) in [(1, false), (2, true)] {
         let mut cluster = cluster(level);
-        assert_eq!(update(&mut cluster, vec![], RunningTasks::Keep).is_ok(), is_supported);
-        assert_eq!(
-            cluster.create_service(2, vec![], &["node.hostname in host1,host2"]).is_ok(),
-            is_supported
-        );
-        let secret = SecretId::from_entropy(id(1));
-        let item = RotateItem { id: secret, version: Version::FIRST.next(), value: value(0) };
-        assert_eq!(
-            cluster
-                .run(Command::RotateSecrets {
-                    items: vec![item],
-                    results: Vec::new(),
-                    mismatches: Vec::new()
-                })
-                .is_ok(),
-            is_supported
-        );
-
         let secret = SecretId::from_entropy(id(2));
         let labels =
             Labels::new([(ImportedVersions::LABEL.to_owned(), "1=web".to_owned())].into()).unwrap();

@@ -757,9 +757,13 @@ fn every_command_and_every_row_round_trips() {
 /// The bytes of each command of [`history`]. After each command come the rows that the state then
 /// has. Each record has the cluster level at which it was written, and the name of its message.
 fn encoded_records() -> Vec<(u32, &'static str, Vec<u8>)> {
+    [history(), services::inherited_pause()].into_iter().flat_map(encode_history).collect()
+}
+
+fn encode_history(commands: Vec<Command>) -> Vec<(u32, &'static str, Vec<u8>)> {
     let mut records = Vec::new();
     let mut state = State::default();
-    for (at, command) in history().into_iter().enumerate() {
+    for (at, command) in commands.into_iter().enumerate() {
         let mut actor = actors()[at % 5].clone();
         if let Actor::Local { login_uid, .. } = &mut actor {
             *login_uid = (state.level() >= 2).then_some(4);

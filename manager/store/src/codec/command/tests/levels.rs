@@ -6,11 +6,14 @@
 use std::collections::BTreeSet;
 use std::path::Path;
 
+use keyhole_domain::PREVIOUS_LEVEL;
+use keyhole_state::{Row, State};
+use prost::Message;
 use prost_reflect::{
     DescriptorPool, DynamicMessage, FieldDescriptor, Kind, MessageDescriptor, ReflectMessage, Value,
 };
 
-use super::encoded_records;
+use super::{decode_envelope, encoded_records};
 
 /// Levels 5 and 6 have the same messages.
 const RELEASED: &str = "../../tests/fixtures/golden/store-5.proto";
@@ -62,13 +65,24 @@ fn unknown(message: &DynamicMessage) -> Vec<String> {
 #[test]
 fn managers_of_the_previous_release_know_all_that_is_written_up_to_their_level() {
     let released = pool(RELEASED);
-    for record in encoded_records().iter().filter(|record| record.0 <= 6) {
+    for record in encoded_records().iter().filter(|record| record.0 <= PREVIOUS_LEVEL) {
         let found = unknown(&message(&released, record));
         assert_eq!(found, [""; 0], "written at level {}, and released managers drop it", record.0);
     }
 }
 
-/// The other test sees only what `history` writes. So `history` has to write each new field.
+#[test]
+fn a_command_that_the_previous_release_would_misread_needs_the_newest_level() {
+    let released = pool(RELEASED);
+    let state = State::from_rows(1, [Row::Level(PREVIOUS_LEVEL)]);
+    for record in encoded_records().iter().filter(|record| record.1 == "Envelope") {
+        let command = decode_envelope(Message::decode(&*record.2).unwrap()).unwrap().command;
+        let is_known = unknown(&message(&released, record)).is_empty();
+        assert_eq!(state.level_allows(&command), is_known, "see `required_level`: {command:?}");
+    }
+}
+
+/// The other tests see only what `history` writes. So `history` has to write each new field.
 #[test]
 fn each_new_field_belongs_to_a_level() {
     let released = pool(RELEASED);

@@ -1,6 +1,6 @@
-//! The commands of level 4 about services and their nodes.
+//! The commands about services and their nodes.
 
-use keyhole_domain::{NodeId, Revision, SecretId, ServiceId, TaskId};
+use keyhole_domain::{Labels, NodeId, OnRotate, Revision, SecretId, ServiceId, TaskId};
 use keyhole_state::{Command, GrantRequest, NewNode, ServiceRequest};
 
 pub(super) fn node_cache() -> Vec<Command> {
@@ -37,5 +37,18 @@ pub(super) fn window() -> [Command; 2] {
     [
         Command::CreateService { id, name: "windowed".parse().unwrap(), spec },
         Command::OpenWindow { id },
+    ]
+}
+
+/// A history of its own, because only a raise from below level 5 stores this.
+pub(super) fn inherited_pause() -> Vec<Command> {
+    let labels = Labels::new([(OnRotate::LABEL.into(), "restart".into())].into()).unwrap();
+    let spec = ServiceRequest { labels, ..Default::default() };
+    let id = ServiceId::from_entropy([1; 16]);
+    vec![
+        Command::Init(Box::new(keyhole_state::fixture::init_cluster())),
+        Command::RaiseLevel { level: 4, members: [1].into() },
+        Command::CreateService { id, name: "paced".parse().unwrap(), spec },
+        Command::RaiseLevel { level: 7, members: [1].into() },
     ]
 }
