@@ -28,6 +28,7 @@ use std::time::Duration;
 
 use futures::FutureExt;
 use futures::future::{BoxFuture, LocalBoxFuture};
+use keyhole_domain::NEWEST_LEVEL;
 use keyhole_secmem::harden;
 use keyhole_state::State;
 use keyhole_wire::metrics::MetricsServer;
@@ -427,6 +428,9 @@ impl Components {
         let _ = timeout(SHUTDOWN_TIMEOUT, self.listeners.join_next()).await;
         self.listeners.shutdown().await;
         self.tasks.shutdown().await;
+        if result.is_ok() {
+            prepare_downgrade(&self.replica).await;
+        }
 
         let replica = self.replica.shutdown().await;
         let audit = self.manager.audit.close();
@@ -439,6 +443,16 @@ impl Components {
                 Err(reason)
             }
         }
+    }
+}
+
+/// Writes a snapshot if the previous release may start next. That release would apply the log again,
+/// and report each audit line with another wording than its own as forged.
+async fn prepare_downgrade(replica: &RaftHandle) {
+    if replica.read(|state| state.cluster().is_some() && state.level() < NEWEST_LEVEL)
+        && let Err(error) = replica.renew_store(None, false, |_, _| ()).await
+    {
+        tracing::warn!(%error, "cannot write a snapshot; start and stop this manager again before a downgrade");
     }
 }
 

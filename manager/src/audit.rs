@@ -222,29 +222,21 @@ impl AuditLog {
                 continue;
             }
             inner.last_index = record.index;
-            if inner.already_logged.front().is_some_and(|logged| record.is_written_as(logged)) {
-                inner.already_logged.pop_front();
+            if let Some(missing) = record.missing_lines(&mut inner.already_logged) {
+                lines.extend(missing);
                 continue;
             }
-            for line in record.lines() {
-                match inner.already_logged.pop_front() {
-                    None => {}
-                    Some(logged) if logged == line.as_bytes() => continue,
-                    // The old lines must have the same changes in the same order. If one differs,
-                    // it and all old lines after it are not trusted, and all changes from here on
-                    // get new lines.
-                    Some(other) => {
-                        inner.already_logged.clear();
-                        let index = line::index(&other).unwrap_or_default();
-                        lines.push(line::unknown(index));
-                        tracing::error!(
-                            index,
-                            "the audit log records a change that is not in the database"
-                        );
-                    }
-                }
-                lines.push(line);
-            }
+            // The old lines must have the same changes in the same order. If one differs, it and all
+            // old lines after it are not trusted, and all changes from here on get new lines.
+            let index = inner
+                .already_logged
+                .front()
+                .and_then(|other| line::index(other))
+                .unwrap_or_default();
+            inner.already_logged.clear();
+            tracing::error!(index, "the audit log records a change that is not in the database");
+            lines.push(line::unknown(index));
+            lines.extend(record.lines());
         }
         self.shared.write(inner, lines);
     }

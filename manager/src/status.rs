@@ -9,7 +9,7 @@ use tonic::{Code, Status};
 /// The status for a command or a read that the replicated state refused.
 #[must_use]
 pub fn rejected(reason: &Rejection) -> Status {
-    Status::new(code(reason.kind()), reason.message())
+    Status::new(code(reason.kind()), reason.to_string())
 }
 
 fn code(kind: RejectionKind) -> Code {

@@ -1,8 +1,7 @@
 //! Encodes an event as a JSON line, to which the hash chain later adds a sequence number and a
 //! hash.
 //!
-//! Invariants: a line begins with the event's log index. Below cluster level 3, it is byte for byte
-//! what 0.3 writes, so that a manager of either release recognises it after a restart.
+//! Invariant: a line begins with the event's log index.
 
 use std::collections::BTreeSet;
 use std::num::NonZero;
@@ -10,7 +9,7 @@ use std::time::{Duration, UNIX_EPOCH};
 
 use serde::Serialize;
 
-use super::event::{Event, EventActor, Facts, Format};
+use super::event::{Event, EventActor, Facts};
 use super::parts::{MAX_LINE_BYTES, PartNumber};
 use super::undo::Undo;
 use super::value::SecretVersionRef;
@@ -32,12 +31,6 @@ struct ChangeLine<'a> {
     outcome: &'a str,
     #[serde(skip_serializing_if = "Option::is_none")]
     why: Option<&'a str>,
-    #[serde(flatten)]
-    since_0_3: Option<FieldsSince0_3<'a>>,
-}
-
-#[derive(Serialize)]
-struct FieldsSince0_3<'a> {
     details: Vec<String>,
     #[serde(skip_serializing_if = "BTreeSet::is_empty")]
     secrets: BTreeSet<&'a str>,
@@ -49,8 +42,7 @@ struct FieldsSince0_3<'a> {
     written: &'a [SecretVersionRef],
     #[serde(skip_serializing_if = "Option::is_none")]
     undo: Option<&'a Undo>,
-    #[serde(skip_serializing_if = "Option::is_none")]
-    facts: Option<&'a Facts>,
+    facts: &'a Facts,
 }
 
 impl Event {
@@ -60,25 +52,23 @@ impl Event {
         if whole.len() <= MAX_LINE_BYTES {
             return vec![whole];
         }
+        self.part_lines()
+    }
+
+    pub(super) fn part_lines(&self) -> Vec<String> {
         let parts = self.split();
         let of = parts.len();
         (1..).zip(parts).map(|(number, part)| part.line(Some(PartNumber { number, of }))).collect()
     }
 
-    /// Whether `line` is the complete encoding of this event, in this or an earlier release.
-    pub fn is_written_as(&self, line: &[u8]) -> bool {
-        if line == self.line(None).as_bytes() {
-            return true;
-        }
-        let mut before_0_3 = Self { format: Format::ObjectsOnly, ..self.clone() };
-        if let EventActor::Operator { name, .. } = &mut before_0_3.actor {
-            name.clear();
-        }
-        line == before_0_3.line(None).as_bytes()
-    }
-
-    fn line(&self, part: Option<PartNumber>) -> String {
+    pub(super) fn line(&self, part: Option<PartNumber>) -> String {
         let refusal = self.facts.refusal.as_ref();
+        let mut names = self.facts.services().map(|service| service.name.as_str());
+        let (service, services) = if self.is_service_apply() {
+            (None, names.collect())
+        } else {
+            (names.find(|name| !name.is_empty()), Vec::new())
+        };
         let line = ChangeLine {
             index: self.index,
             part,
@@ -89,28 +79,16 @@ impl Event {
             objects: self.facts.objects.iter().map(ToString::to_string).collect(),
             outcome: if refusal.is_some() { "refused" } else { "done" },
             why: refusal.and_then(|refusal| refusal.text.as_deref()),
-            since_0_3: (self.format != Format::ObjectsOnly).then(|| self.fields_since_0_3()),
-        };
-        // Serialisation can fail only for map keys and floats, and these types have neither.
-        serde_json::to_string(&line).unwrap_or_default()
-    }
-
-    fn fields_since_0_3(&self) -> FieldsSince0_3<'_> {
-        let mut names = self.facts.services().map(|service| service.name.as_str());
-        let (service, services) = if self.is_service_apply() {
-            (None, names.collect())
-        } else {
-            (names.find(|name| !name.is_empty()), Vec::new())
-        };
-        FieldsSince0_3 {
             details: self.details(),
             secrets: self.facts.secrets.iter().map(|secret| secret.name.as_str()).collect(),
             service,
             services,
             written: &self.written,
             undo: (!self.undo.is_empty()).then_some(&self.undo),
-            facts: (self.format == Format::Typed).then_some(&self.facts),
-        }
+            facts: &self.facts,
+        };
+        // Serialisation can fail only for map keys and floats, and these types have neither.
+        serde_json::to_string(&line).unwrap_or_default()
     }
 }
 

@@ -32,9 +32,11 @@ pub struct Event {
     /// How the files of tasks have changed.
     pub undo: Undo,
     pub format: Format,
+    /// Whether the command is so old that a release may have logged it without facts.
+    pub may_predate_facts: bool,
 }
 
-/// The versions of the line format.
+/// The formats in which a line can be read. Only the last one is written.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Format {
     /// Releases before 0.3 wrote only the objects.
@@ -307,6 +309,7 @@ impl Event {
             written: Vec::new(),
             undo: Undo::default(),
             format: Format::Typed,
+            may_predate_facts: false,
         }
     }
 

@@ -4,6 +4,7 @@
 //! parses the lines of every release. A [`Query`] redacts what the viewer may not see before it
 //! filters and renders events. The manager owns the files and exposes them as a [`Log`].
 
+mod compare;
 mod decode;
 mod encode;
 mod event;

@@ -50,7 +50,6 @@ impl Event {
         let empty = Self {
             via: self.via,
             facts: Facts { refusal: refusal.clone(), ..Facts::default() },
-            format: self.format,
             ..Self::new(self.index, self.at, self.actor.clone(), self.action.clone())
         };
         let mut parts = Splitter { last: empty.clone(), empty, full: Vec::new(), last_bytes: 0 };

@@ -7,7 +7,7 @@ mod routes;
 
 use std::collections::BTreeSet;
 
-use keyhole_domain::{SecretId, ServiceId, Version, min_level};
+use keyhole_domain::{SecretId, ServiceId, Version};
 use keyhole_state::{
     Actor, Command, CommandEffects, Envelope, FallbackDecision, FallbackUpdate, Finding,
     FindingKind, Rejection, RejectionKind, RowKey, State, UnconstrainedPolicy,
@@ -18,7 +18,7 @@ pub(super) use deliveries::{count_tasks, granted_values};
 pub(super) use objects::operator_rights;
 
 use super::event::{
-    ChangeKind, Event, EventActor, Facts, Format, Object, Refusal, RefusalKind, ServiceRef,
+    ChangeKind, Event, EventActor, Facts, Object, Refusal, RefusalKind, ServiceRef,
 };
 use super::value::{SecretRef, SecretVersionRef};
 use changes::ChangeList;
@@ -57,6 +57,7 @@ impl EventDraft {
         };
         let event = Event {
             via: *via,
+            may_predate_facts: state.is_below_floor(),
             facts: Facts { objects: objects::objects(state, command), ..Facts::default() },
             ..Event::new(index, at.0, EventActor::new(actor, name), action)
         };
@@ -84,7 +85,6 @@ impl EventDraft {
         command: &Command,
         result: &Result<CommandEffects, Rejection>,
     ) -> Event {
-        let is_typed = state.level() >= min_level::TYPED_AUDIT_EVENTS;
         match result {
             Err(rejection) => self.event.facts.refusal = Some(refusal(state, rejection)),
             Ok(effects) => {
@@ -95,7 +95,7 @@ impl EventDraft {
                     let cause = describe_decision(state, update);
                     self.event.facts.objects.push(Object::Setting(cause));
                 }
-                if is_typed && !matches!(command, Command::EndTrial { .. }) {
+                if !matches!(command, Command::EndTrial { .. }) {
                     self.add_ended_canaries(state);
                 }
                 self.event.undo = self.deliveries.undo(state, command);
@@ -111,12 +111,6 @@ impl EventDraft {
         let mut event = self.event;
         event.facts.changes = self.changes.changes;
         event.facts.secrets = self.secrets.into_iter().collect();
-        if !is_typed {
-            event.format = Format::Text;
-            for value in event.values_mut() {
-                value.field_of = None;
-            }
-        }
         event
     }
 

@@ -1,8 +1,4 @@
 //! Renders events as text.
-//!
-//! Do not reword the texts of objects and changes: they are stored in the `objects` and `details`
-//! fields of audit lines. After a restart, a manager checks whether an event is already logged by
-//! encoding it again and comparing the bytes, and release 0.3 may have written the stored line.
 
 use std::fmt::{self, Display, Formatter};
 

@@ -63,8 +63,13 @@ impl AuditedState {
         let index = self.state.index() + 1;
         let draft = EventDraft::begin(&self.state, index, envelope);
         let result = self.state.apply(index, envelope);
-        if let Some(draft) = draft {
-            self.lines.extend(draft.finish(&self.state, &envelope.command, &result).lines());
+        let event = draft.map(|draft| draft.finish(&self.state, &envelope.command, &result));
+        for mut line in event.iter().flat_map(|event| event.lines()) {
+            // Releases wrote no facts at these levels.
+            if self.state.level() < 3 {
+                line.replace_range(line.find(r#","facts":"#).unwrap().., "}");
+            }
+            self.lines.push(line);
         }
     }
 

@@ -3,7 +3,7 @@
 mod old_files;
 
 use super::*;
-use keyhole_audit::{ChangeKind, Facts, Format, Object};
+use keyhole_audit::{ChangeKind, Facts, Object};
 use std::fs;
 use std::os::unix::fs::PermissionsExt;
 use std::os::unix::net::UnixDatagram;
@@ -16,7 +16,6 @@ fn record(index: u64) -> Event {
     Event {
         via: 2,
         facts: Facts { objects: vec![Object::Text("db\"x".into())], ..Facts::default() },
-        format: Format::Text,
         ..Event::new(index, 1_790_000_000_123_456_789, actor, "secret.create")
     }
 }
@@ -664,6 +663,55 @@ fn a_forged_change_at_the_end_silences_no_later_one_and_is_found() {
     }
 }
 
+/// Whether a restarted manager takes the line of `event` for its own, after `from` became `to` in it.
+fn is_recognised(event: &Event, from: &str, to: &str) -> bool {
+    let dir = tempfile::tempdir().unwrap();
+    let line = event.lines().remove(0);
+    assert!(line.contains(from), "{line}");
+    let audit = opened(dir.path());
+    audit.shared.write(audit.lock(), [line.replacen(from, to, 1)]);
+    drop(audit);
+    let audit = opened(dir.path());
+    audit.resume_after(event.index - 1);
+    audit.record_applied([event]);
+    let (problems, _) = verified(dir.path(), &[checkpoint(&audit)]);
+    assert_eq!(problems.is_empty(), lines(dir.path()).len() == 1, "{problems:?}");
+    problems.is_empty()
+}
+
+#[test]
+fn another_release_may_word_a_line_differently() {
+    let event = large_record(5, &["rotated".to_owned()]);
+    assert!(is_recognised(&event, r#""details":["rotated"#, r#""details":["changed"#));
+    assert!(is_recognised(&event, r#""objects":["db"#, r#""objects":["secret db"#));
+}
+
+#[test]
+fn a_line_with_another_event_is_found() {
+    let event = large_record(5, &["rotated".to_owned()]);
+    for (from, to) in [
+        (r#""uid":0"#, r#""uid":1"#),
+        ("14:13:20", "14:13:21"),
+        ("secret.create", "secret.rm"),
+        (r#""outcome":"done""#, r#""outcome":"refused""#),
+        (r#""via":2"#, r#""via":3"#),
+        (r#""text":"rotated""#, r#""text":"changed""#),
+    ] {
+        assert!(!is_recognised(&event, from, to), "{to}");
+    }
+}
+
+#[test]
+fn only_the_line_of_an_old_command_may_lack_its_facts() {
+    for may_predate_facts in [false, true] {
+        let event = Event { may_predate_facts, ..record(5) };
+        let line = event.lines().remove(0);
+        let facts = &line[line.find(r#","facts":"#).unwrap()..];
+        assert_eq!(is_recognised(&event, facts, "}"), may_predate_facts);
+        assert!(!is_recognised(&event, "secret.create", "secret.rm"));
+    }
+}
+
 /// The other managers can commit a change before it is on this manager's disk. If this manager is
 /// killed at that moment, its audit log has the change, but its store does not. So the change is
 /// applied again after the restart.
@@ -749,7 +797,7 @@ fn node_checkpoints_are_rate_limited() {
 }
 
 fn large_record(index: u64, details: &[String]) -> Event {
-    let mut record = Event { format: Format::Typed, ..record(index) };
+    let mut record = record(index);
     let change = |text: &String| ChangeKind::Text { text: text.clone(), secrets: vec![] }.into();
     record.facts.changes = details.iter().map(change).collect();
     record

@@ -1,8 +1,6 @@
 //! The reasons why a command can be refused, with the error messages for operators. A refused
 //! command changes nothing, and all managers refuse it for the same reason.
 
-mod message;
-
 use keyhole_domain::{
     ClusterId, LabelsError, MAX_CONSTRAINT_BYTES, MAX_CONSTRAINTS, MAX_GRANTS, NodeId,
     SHORT_ID_LEN, Target, Version,
@@ -29,10 +27,7 @@ pub enum RejectionKind {
     PermissionDenied,
 }
 
-/// Why a command was refused. Callers get [`Self::message`].
-///
-/// Do not reword the `Display` texts, or the phrases in the fields: they are stored in the audit
-/// log. A restarted manager encodes each event again, and reports a line that differs.
+/// Why a command was refused.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum Rejection {
     #[error("this cluster is not initialised; start its first manager with --init")]
@@ -109,7 +104,7 @@ pub enum Rejection {
     OutOfSequence { kind: &'static str, name: String, expected: u64, actual: u64 },
     #[error("service {name} has no previous spec to roll back to")]
     NoPreviousSpec { name: String },
-    #[error("no member has the id {id}")]
+    #[error("no manager has the id {id}; see 'keyhole manager ls'")]
     NoMember { id: u64 },
     #[error(
         "manager {id} is the only one that votes: without it the cluster cannot change anything; join or promote \
@@ -125,25 +120,20 @@ pub enum Rejection {
         "the voting managers changed while manager {id} was being removed or demoted; run the command again"
     )]
     VotersChanged { id: u64 },
-    #[error(
-        "a key of epoch {given} does not fit: the cluster is at epoch {current}, or its managers changed; try again"
-    )]
+    #[error("the cluster's keys or managers changed during the key rotation; try again")]
     KeyringRaced { given: u32, current: u32 },
-    #[error(
-        "root CA {given} does not fit: the cluster is at number {current}, or its managers changed; try again"
-    )]
+    #[error("the root CA or the managers changed during the CA rotation; try again")]
     CaRaced { given: u32, current: u32 },
     #[error("autolock is {}; see 'keyhole cluster update --autolock'", if *on { "already on" } else { "not turned on" })]
     Autolock { on: bool },
-    #[error(
-        "store keys {given} do not fit: the cluster is at number {current}, or its managers changed; try again"
-    )]
+    #[error("the database keys or the managers changed during the key rotation; try again")]
     StoreKeysRaced { given: u64, current: u64 },
     #[error("manager {from} may not forward this command: {why}")]
     NotForwarded { from: u64, why: &'static str },
     #[error(
-        "the audit of manager {member} ends at line {seq}, but it had {noted} lines before: its files were cut or \
-         replaced by older ones; run 'keyhole audit verify' there"
+        "the audit log of manager {member} ends at line {seq}, but it had {noted} lines \
+         before: its files were truncated or replaced by older copies; run 'keyhole audit \
+         verify' on that manager"
     )]
     AuditHeadRegressed { member: u64, seq: u64, noted: u64 },
     #[error(
@@ -169,7 +159,7 @@ pub enum Rejection {
     NoKeys { id: u64 },
     #[error("node {node} is not a member of this cluster (any more); join it again")]
     NotAMember { node: NodeId },
-    #[error("node {node} has {limit} tasks, which is the limit; end some of them")]
+    #[error("node {node} has reached the limit of {limit} tasks; stop some of them")]
     TooManyTasks { node: NodeId, limit: usize },
     #[error("task {task} belongs to another node")]
     TaskOnOtherNode { task: String },
@@ -178,16 +168,18 @@ pub enum Rejection {
     #[error("the cluster is at level {current} and cannot go back to level {level}")]
     LevelDowngrade { level: u32, current: u32 },
     #[error(
-        "a manager joined or left while the others were asked which levels they know; run the command again"
+        "a manager joined or left during the check of supported cluster levels; run the \
+         command again"
     )]
     LevelRaced,
     #[error(
-        "secret {name} has no source that could make a new value: keyhole secret rotate {name} FILE"
+        "secret {name} has no rotator to generate a new value: keyhole secret rotate \
+         {name} FILE"
     )]
     NoSource { name: String },
     #[error(
-        "secret {name} is made from a template: change one of its inputs, or give it another template with 'keyhole \
-         secret apply --template {name} FILE'"
+        "secret {name} is rendered from a template: change one of its inputs, or replace \
+         the template with 'keyhole secret apply --template {name} FILE'"
     )]
     IsResult { name: String },
     #[error(
@@ -198,15 +190,18 @@ pub enum Rejection {
     #[error("secret {name} cannot be made from a template, because {why}: choose another name")]
     TemplateNotAllowed { name: String, why: &'static str },
     #[error(
-        "secret {name} is made from a template, so it cannot be an input: name its own inputs instead"
+        "secret {name} is rendered from a template, so it cannot be an input: use that \
+         template's inputs instead"
     )]
     ResultAsInput { name: String },
     #[error(
-        "secret {name} can have at most 1,000 templates, with 8 MiB of results in all: remove some of them"
+        "secret {name} can be an input of at most 1,000 templates, which may render to 8 \
+         MiB in total: remove some of them"
     )]
     TooManyResults { name: String },
     #[error(
-        "the results of one command, and those of one secret, can have at most 8 MiB: use shorter values, or rotate fewer at once"
+        "rendered secrets are limited to 8 MiB per command and per input: use shorter \
+         values, or rotate fewer secrets together"
     )]
     ResultsTooLarge,
     #[error(
@@ -216,49 +211,62 @@ pub enum Rejection {
     #[error("the rollout of service {name} was changed at the same moment")]
     StaleFallback { name: String },
     #[error(
-        "version {version} of secret {name} has a credential that was ended at its source: pin a newer one"
+        "version {version} of secret {name} contains a credential that was revoked at its \
+         source: pin a newer version"
     )]
     InputRevoked { name: String, version: Version },
     #[error(
-        "secret {name}: a newer run of a rotator has begun, so the credential of this one is not used"
+        "secret {name}: a newer rotator run has started, so this run's credential is not \
+         used"
     )]
     StaleRun { name: String },
     #[error(
-        "the source's name of a credential needs 1 to {limit} bytes, without control characters"
+        "a credential's name at its source must have 1 to {limit} bytes, without control \
+         characters"
     )]
     CredentialName { limit: usize },
-    #[error("version {version} of secret {name} is current, so its credential cannot end")]
+    #[error(
+        "version {version} of secret {name} is current, so its credential cannot be \
+         revoked"
+    )]
     StillCurrent { name: String, version: Version },
-    #[error("a service pins version {version} of secret {name}, so its credential cannot end")]
+    #[error(
+        "a service pins version {version} of secret {name}, so its credential cannot be \
+         revoked"
+    )]
     StillPinned { name: String, version: Version },
     #[error(
-        "the credential of version {version} of secret {name} was ended at its source; make a new one: keyhole secret rotate {name}"
+        "the credential of version {version} of secret {name} was revoked at its source; \
+         to generate a new credential: keyhole secret rotate {name}"
     )]
     CredentialRevoked { name: String, version: Version },
     #[error(
-        "secret {name} comes from {origin}: change it there, or free it with 'keyhole secret update --origin-rm {name}'"
+        "secret {name} comes from {origin}: change it in the external store, or detach it \
+         with 'keyhole secret update --origin-rm {name}'"
     )]
     HasOrigin { name: String, origin: String },
     #[error("secret {name} does not come from an external store, so there is no origin to remove")]
     NoOrigin { name: String },
-    #[error("secret {name} is left alone, because {why}")]
+    #[error("secret {name} is not synced, because {why}")]
     NameTaken { name: String, why: String },
-    #[error("{item} was written by another run after this one had begun; the next run tries again")]
+    #[error("{item} was written by another run during this sync; the next sync will retry")]
     StampRaced { item: String },
     #[error(
         "the name and the stamp of an item, and the name of its store, need 1 to {limit} bytes, without control characters"
     )]
     ItemText { limit: usize },
-    #[error("task {task} cannot try the new version, because {why}")]
+    #[error("task {task} cannot be a canary, because {why}")]
     InvalidCanaryTask { task: String, why: &'static str },
-    #[error("a trial needs 1 to {limit} tasks: name them with --canary-task")]
+    #[error("a canary needs 1 to {limit} tasks: choose them with --canary-task")]
     CanaryCount { limit: usize },
     #[error(
-        "version {version} of secret {name} is no longer on trial, and version {current} is current"
+        "version {version} of secret {name} is no longer a canary version, and version \
+         {current} is current"
     )]
     NotCanaryVersion { name: String, version: Version, current: Version },
     #[error(
-        "version {version} of secret {name} is on trial: make it current with 'keyhole secret rollback --to {version} {name}'"
+        "version {version} of secret {name} is a canary version: make it current with \
+         'keyhole secret rollback --to {version} {name}'"
     )]
     IsCanaryVersion { name: String, version: Version },
     #[error(transparent)]

@@ -2,7 +2,7 @@
 //! its disks, and `golden/RELEASE.txt` has what the release answered about them. `scripts/release/make-golden`
 //! makes such a set, and says what is in it. Never change a set: add one for each release.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::path::{Path, PathBuf};
 use std::process::Command;
 use std::sync::Mutex;
@@ -187,45 +187,24 @@ fn format_2_logs_replay_to_the_same_rows_as_in_their_release() {
     }
 }
 
-/// After a restart, a manager writes the lines of its last commands again, and compares them with its files. A
-/// difference would look like a forged line, after an upgrade and after going back.
+/// After a restart, a manager applies its last commands again, and looks for their events in its files.
+/// A line that it does not recognise would look forged.
 #[test]
-fn below_level_3_each_command_has_the_audit_line_of_2a1432cf() {
-    assert_same_audit_lines("2a1432cf");
+fn the_audit_lines_of_each_release_are_recognised() {
+    RELEASES[FIRST_OF_FORMAT_2..].iter().for_each(|release| assert_recognises_audit_lines(release));
 }
 
-#[test]
-fn at_level_3_each_command_has_the_audit_line_of_90f188b7() {
-    assert_same_audit_lines("90f188b7");
-}
-
-#[test]
-fn at_level_4_each_command_has_the_audit_line_of_4d69377e() {
-    assert_same_audit_lines("4d69377e");
-}
-
-#[test]
-fn at_level_5_each_command_has_the_audit_line_of_af55262e() {
-    assert_same_audit_lines("af55262e");
-}
-
-#[test]
-fn at_level_6_each_command_has_the_audit_line_of_cdcaef32() {
-    assert_same_audit_lines("cdcaef32");
-}
-
-fn assert_same_audit_lines(release: &str) {
+fn assert_recognises_audit_lines(release: &str) {
     let directory = unpack(release);
     let data = directory.path().join("early");
     let kek = Kek::open(&data.join("kek")).unwrap();
     let store = Store::open(&data, &kek, Box::new(|_| ()), &|_, _| Ok(())).unwrap();
     let file = std::fs::read_to_string(data.join("audit/audit-000001.jsonl")).unwrap();
     let changes = file.lines().filter(|line| line.starts_with(CHANGE_START));
-    let then = changes.map(|line| ChainedLine::parse(line.as_bytes()).unwrap().record());
-    let then: Vec<String> = then.map(|record| String::from_utf8(record).unwrap()).collect();
-    let last: serde_json::Value = serde_json::from_str(then.last().unwrap()).unwrap();
+    let mut logged: VecDeque<Vec<u8>> =
+        changes.map(|line| ChainedLine::parse(line.as_bytes()).unwrap().record()).collect();
+    let last: serde_json::Value = serde_json::from_slice(logged.back().unwrap()).unwrap();
     let mut state = State::default();
-    let mut now = Vec::new();
     for entry in store.read_log(0..last["index"].as_u64().unwrap() + 1, u64::MAX).unwrap() {
         let index = entry.position.index;
         let payload = v1::LogEntry::decode(entry.data).unwrap().payload.unwrap();
@@ -237,11 +216,13 @@ fn assert_same_audit_lines(release: &str) {
         let draft = EventDraft::begin(&state, index, &envelope);
         let result = state.apply(index, &envelope);
         if let Some(draft) = draft {
-            now.extend(draft.finish(&state, &envelope.command, &result).lines());
+            let event = draft.finish(&state, &envelope.command, &result);
+            let missing = event.missing_lines(&mut logged);
+            let next = logged.front().map(|line| String::from_utf8_lossy(line));
+            assert_eq!(missing, Some(Vec::new()), "{release}: {event:?} is not {next:?}");
         }
     }
-    assert_eq!(then.len(), now.len());
-    then.iter().zip(&now).for_each(|(then, now)| assert_eq!(then, now));
+    assert!(logged.is_empty(), "{release}");
 }
 
 fn unpack(release: &str) -> TempDir {
