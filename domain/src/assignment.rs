@@ -55,19 +55,15 @@ pub struct AssignedTask {
     pub on_rotate: Option<OnRotate>,
     /// Whether the task sees a canary version. If so, no other task may be given its files.
     pub is_canary: bool,
-    /// Whether `on_rotate` has to wait: for the leader's order, or until a certificate among the files
-    /// matches its key.
-    pub is_held: bool,
 }
 
 /// Compares the grant lists by pointer first, because most tasks are unchanged and share their list
 /// with the previous assignment.
 impl PartialEq for AssignedTask {
     fn eq(&self, other: &Self) -> bool {
-        let Self { id, service, grants, rejected, on_rotate, is_canary, is_held } = self;
+        let Self { id, service, grants, rejected, on_rotate, is_canary } = self;
         (id, service, rejected, on_rotate, is_canary)
             == (&other.id, &other.service, &other.rejected, &other.on_rotate, &other.is_canary)
-            && *is_held == other.is_held
             && (Arc::ptr_eq(grants, &other.grants) || *grants == other.grants)
     }
 }

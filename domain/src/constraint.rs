@@ -6,7 +6,7 @@
 use std::fmt;
 use std::str::FromStr;
 
-use crate::{Labels, NodeId, min_level};
+use crate::{Labels, NodeId};
 
 /// The facts about a node that constraints compare. They are set when the node joins, or by an
 /// operator. The node itself cannot change them later.
@@ -92,16 +92,22 @@ fn advice(text: &str, fallback: &str) -> String {
 }
 
 impl Constraint {
-    /// Whether the node meets this constraint. From cluster level 1 on, host names are
-    /// case-insensitive.
-    pub fn admits(&self, node: &NodeFacts<'_>, level: u32) -> bool {
+    /// Whether the node meets this constraint. Host names are case-insensitive.
+    pub fn admits(&self, node: &NodeFacts<'_>) -> bool {
+        self.compare(node, self.attribute == Attribute::Hostname)
+    }
+
+    /// As [`Self::admits`], by the rule of the oldest logs.
+    pub fn admits_case_sensitively(&self, node: &NodeFacts<'_>) -> bool {
+        self.compare(node, false)
+    }
+
+    fn compare(&self, node: &NodeFacts<'_>, ignores_case: bool) -> bool {
         let actual = match &self.attribute {
             Attribute::Id => node.id.as_str(),
             Attribute::Hostname => node.hostname,
             Attribute::Label(key) => node.labels.value(key).unwrap_or_default(),
         };
-        let ignores_case =
-            self.attribute == Attribute::Hostname && level >= min_level::CASELESS_HOSTNAMES;
         let is_actual =
             |value: &str| value == actual || (ignores_case && value.eq_ignore_ascii_case(actual));
         match self.comparison {
@@ -235,14 +241,14 @@ mod tests {
     use std::collections::BTreeMap;
 
     fn admits(text: &str) -> bool {
-        admits_at(text, 1)
+        evaluate(text, Constraint::admits)
     }
 
-    fn admits_at(text: &str, level: u32) -> bool {
+    fn evaluate(text: &str, rule: fn(&Constraint, &NodeFacts<'_>) -> bool) -> bool {
         let labels = Labels::new(BTreeMap::from([("zone".into(), "eu".into())])).unwrap();
         let id = NodeId::from_entropy([1; 16]);
         let facts = NodeFacts { id, hostname: "alpha", labels: &labels };
-        text.parse::<Constraint>().unwrap().admits(&facts, level)
+        rule(&text.parse().unwrap(), &facts)
     }
 
     #[test]
@@ -255,7 +261,8 @@ mod tests {
         for (text, before, now) in
             [("node.hostname==ALPHA", false, true), ("node.hostname!=ALPHA", true, false)]
         {
-            assert_eq!((admits_at(text, 0), admits(text)), (before, now), "{text}");
+            let sensitively = evaluate(text, Constraint::admits_case_sensitively);
+            assert_eq!((sensitively, admits(text)), (before, now), "{text}");
         }
         assert!(admits(&format!("node.id=={}", NodeId::from_entropy([1; 16]))));
     }

@@ -149,8 +149,7 @@ fn changed_grants(old: &AssignedTask, new: &AssignedTask) -> Option<Vec<Assigned
     let same_task = old.service == new.service
         && old.rejected == new.rejected
         && old.on_rotate == new.on_rotate
-        && old.is_canary == new.is_canary
-        && old.is_held == new.is_held;
+        && old.is_canary == new.is_canary;
     if !same_task || !old_ids.eq(new_ids) {
         return None;
     }
@@ -199,7 +198,6 @@ mod tests {
             rejected: rejected.then(|| "no".to_owned()),
             on_rotate: None,
             is_canary: false,
-            is_held: false,
         };
         let tasks: BTreeMap<TaskId, AssignedTask> =
             tasks.iter().map(task).map(|task| (task.id, task)).collect();

@@ -18,7 +18,6 @@ mod level;
 mod limits;
 mod login_subject;
 pub mod manager_file;
-pub mod min_level;
 mod mode;
 mod name;
 mod on_rotate;

@@ -34,18 +34,6 @@ pub struct ParsedTemplate<'a> {
 }
 
 impl ParsedTemplate<'_> {
-    /// Whether it has a function that managers of 0.3 cannot render.
-    pub fn needs_level_3(&self) -> bool {
-        use TemplateFunction::{Base64Decode, Env, Properties};
-        self.parts.iter().any(|part| match part {
-            TemplatePart::Text(_) => false,
-            TemplatePart::Value(placeholder) => placeholder
-                .functions
-                .iter()
-                .any(|function| matches!(function, Base64Decode | Properties | Env)),
-        })
-    }
-
     /// The bytes that rendering reads: each placeholder's input once, and once more per function.
     /// `size_of` returns the size of the input at an index.
     pub fn work_bytes(&self, size_of: impl Fn(usize) -> u64) -> u64 {

@@ -12,7 +12,7 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use futures::future::join_all;
 use keyhole_audit::{Gap, MAX_CHANGES, TOO_MANY_CHANGES, end_of_day, matches_node, start_of_day};
-use keyhole_domain::min_level;
+use keyhole_domain::PREVIOUS_LEVEL;
 use keyhole_proto::v1::{self, AuditKind};
 use keyhole_state::{Pattern, Scope};
 use tonic::{Code, Status};
@@ -199,8 +199,8 @@ async fn silent_node_gaps(
             let session = sessions.view(node.id);
             let reason = if !session.connected {
                 "is offline, and may have unreported reads"
-            } else if session.peer.level < min_level::REPORTED_READS {
-                "runs a release before 0.3, which reports no reads"
+            } else if session.peer.level < PREVIOUS_LEVEL {
+                "runs a release that is too old, and may not report all reads"
             } else {
                 continue;
             };

@@ -9,12 +9,12 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
 use std::time::Duration;
 
-use keyhole_domain::{ClusterId, NodeId, Revision, Selection, Timestamp, min_level};
+use keyhole_domain::{ClusterId, NodeId, Revision, Selection, Timestamp};
 use keyhole_proto::v1;
 use keyhole_proto::v1::peer_client::PeerClient;
 use keyhole_state::plan::level::PendingRaise;
 use keyhole_state::problems::Problem;
-use keyhole_state::{Actor, Cluster, Command, Envelope, Outcome, Rejection, ScopedState, State};
+use keyhole_state::{Cluster, Command, Envelope, Outcome, Rejection, ScopedState, State};
 use keyhole_wire::tls::{Connections, LiveTls, Role, SelectedConnections};
 use parking_lot::{Mutex, MutexGuard};
 use tokio::sync::broadcast::Receiver;
@@ -246,12 +246,7 @@ impl Manager {
         command: Command,
     ) -> Result<AppliedCommand, CommandRefusal> {
         self.check_level(&command)?;
-        let mut actor = by.actor().clone();
-        if let Actor::Local { login_uid: login_uid @ Some(_), .. } = &mut actor
-            && self.replica.read(State::level) < min_level::LOGIN_UID
-        {
-            *login_uid = None;
-        }
+        let actor = by.actor().clone();
         let via = self.own.member;
         let envelope = Envelope { at, actor, via, command };
         // Reject a forbidden command early. This saves a log entry, and the audit log rate-limits

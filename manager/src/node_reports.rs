@@ -45,7 +45,7 @@ pub(crate) fn exits_on_current_versions(
             return None;
         }
         Some(v1::ProgramEnd {
-            is_in_rollout: state.supports_rollouts(node),
+            is_in_rollout: true,
             hostname: state
                 .nodes()
                 .get(&node)

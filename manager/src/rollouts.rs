@@ -50,7 +50,7 @@ pub(crate) fn with_silent_nodes(state: &State, rollouts: Vec<Rollout>) -> Vec<Ob
     let unobserved = rollouts.into_iter().map(|rollout| {
         let mut silent = served.remove(&rollout.service).unwrap_or_default();
         silent.extend(state.tasks_of_service(rollout.service).with_ended().map(|task| task.node));
-        silent.retain(|node| state.supports_rollouts(*node) && !state.has_departed(*node));
+        silent.retain(|node| !state.has_departed(*node));
         ObservedRollout {
             rollout,
             observation: Observation {

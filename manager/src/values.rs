@@ -2,11 +2,9 @@
 
 use std::fmt::Display;
 
-use keyhole_domain::{
-    SecretId, Timestamp, ValueKey, ValueLenError, Version, check_value_len, min_level,
-};
+use keyhole_domain::{SecretId, Timestamp, ValueKey, ValueLenError, Version, check_value_len};
 use keyhole_proto::v1;
-use keyhole_state::{Rejection, SealedValue, State};
+use keyhole_state::SealedValue;
 use keyhole_wire::seal::InputPurpose;
 use tokio::runtime::{Handle, RuntimeFlavor};
 use tokio::task::block_in_place;
@@ -15,7 +13,7 @@ use tonic::Status;
 use crate::authz::{AuthorizedCaller, AuthorizedOperator};
 use crate::manager::Manager;
 use crate::seal::{InputOpener, OpaqueValue, SealingKey, input_info};
-use crate::status::{internal, invalid, rejected};
+use crate::status::{internal, invalid};
 
 type Reply<T> = Result<T, Status>;
 
@@ -53,10 +51,6 @@ pub(crate) fn open_sent(
     })?;
     match (check_value_len(opened.len() as u64), empty) {
         (Ok(()), _) | (Err(ValueLenError::Empty), EmptyValue::Allowed) => Ok(opened),
-        (Err(ValueLenError::Empty), EmptyValue::NeedsLevel) => {
-            let what = format!("the empty value of secret {name}");
-            Err(rejected(&Rejection::NeedsLevel { what, level: min_level::EMPTY_VALUES }))
-        }
         (Err(error), _) => Err(invalid(format!("secret {name}: {error}"))),
     }
 }
@@ -66,20 +60,12 @@ pub(crate) fn open_sent(
 pub(crate) enum EmptyValue {
     #[default]
     Refused,
-    /// The caller allows it, but older managers would refuse it.
-    NeedsLevel,
     Allowed,
 }
 
 impl EmptyValue {
-    pub(crate) fn policy(manager: &Manager, by: &AuthorizedOperator, allow_empty: bool) -> Self {
-        if !allow_empty {
-            Self::Refused
-        } else if manager.view(by, State::level) < min_level::EMPTY_VALUES {
-            Self::NeedsLevel
-        } else {
-            Self::Allowed
-        }
+    pub(crate) fn policy(allow_empty: bool) -> Self {
+        if allow_empty { Self::Allowed } else { Self::Refused }
     }
 }
 

@@ -139,7 +139,6 @@ pub fn task(record: &v1::AssignedTaskRecord) -> Result<AssignedTask, RecordError
         // Below cluster level 3, a manager of 0.4 asks nodes to restart tasks by themselves.
         on_rotate: record.on_rotate.parse().ok().filter(|action| !OnRotate::is_restart(*action)),
         is_canary: record.is_canary,
-        is_held: record.is_held,
     })
 }
 
@@ -159,7 +158,7 @@ pub fn task_record(task: &AssignedTask) -> v1::AssignedTaskRecord {
         rejected: task.rejected.clone().unwrap_or_default(),
         on_rotate: task.on_rotate.map(|action| action.to_string()).unwrap_or_default(),
         is_canary: task.is_canary,
-        is_held: task.is_held,
+        is_held: task.on_rotate.is_some(),
     }
 }
 

@@ -91,11 +91,6 @@ impl ManagerClient {
         Self { api, exporter, options: None }
     }
 
-    /// Refuses `feature` below a cluster level. An older manager would silently drop it from the request.
-    pub async fn require_level(&mut self, level: u32, feature: &str) -> Result<(), Failure> {
-        self.seal_recipient().await?.require_level(level, feature)
-    }
-
     /// Gets the public key with which values are sealed (encrypted) for this manager.
     pub async fn seal_recipient(&mut self) -> Result<SealRecipient, Failure> {
         let key = self.api.get_seal_key(v1::GetSealKeyRequest {}).await?;

@@ -17,8 +17,6 @@ pub struct SealRecipient {
     sequences: bool,
     /// Whether the manager records the origin of each value.
     pub knows_origins: bool,
-    /// The cluster level, or 0 if the manager does not report it.
-    pub level: u32,
 }
 
 impl SealRecipient {
@@ -38,19 +36,7 @@ impl SealRecipient {
             },
             sequences: key.sequences,
             knows_origins: key.origins,
-            level: key.level,
         })
-    }
-
-    /// Refuses `feature` below a cluster level.
-    pub fn require_level(&self, level: u32, feature: &str) -> Result<(), Failure> {
-        if self.level >= level {
-            return Ok(());
-        }
-        Err(Failure::new(format!(
-            "{feature} needs cluster level {level}: finish the upgrade of the managers (see \
-             'keyhole status'), or run 'keyhole cluster update --level {level}'"
-        )))
     }
 
     /// Seals a value for one kind of request. `name` is the secret's name or id as the request

@@ -3,7 +3,7 @@
 use std::borrow::Borrow;
 use std::fmt;
 
-use keyhole_domain::{MAX_REQUEST_BYTES, min_level};
+use keyhole_domain::MAX_REQUEST_BYTES;
 use keyhole_proto::v1;
 use keyhole_proto::v1::rotate_secrets_request::Item as SealedItem;
 use keyhole_rotator::stores::walk::NamedItem;
@@ -130,9 +130,6 @@ pub async fn apply<V: Borrow<SecretBytes>>(
     items: impl IntoIterator<Item = Result<(String, V), Failure>>,
     request: v1::ApplySecretsRequest,
 ) -> Result<Vec<AppliedSecret>, Failure> {
-    if request.template {
-        manager.require_level(min_level::TEMPLATES, "a template").await?;
-    }
     let items = seal(&manager.seal_recipient().await?, InputPurpose::Apply, items)?;
     apply_sealed(manager, v1::ApplySecretsRequest { items, ..request }).await
 }

@@ -17,7 +17,6 @@ use keyhole_client::manager::{
     ManagerClient, failure_about, object_request, removed_name, renew_certificate,
 };
 use keyhole_client::options::global::GlobalOptions;
-use keyhole_domain::min_level;
 use keyhole_proto::v1;
 use keyhole_terminal::console::{Console, for_each};
 use keyhole_terminal::failure::Failure;
@@ -252,10 +251,6 @@ async fn create_without_key(
     asks_nothing: bool,
     console: &mut Console,
 ) -> Result<(), Failure> {
-    match request.login {
-        Some(_) => manager.require_level(min_level::LOGINS, "--issuer").await?,
-        None => manager.require_level(min_level::POD_OPERATORS, "--pods").await?,
-    }
     let send = async |ask| {
         let created =
             manager.api.create_operator(v1::CreateOperatorRequest { ask, ..request.clone() });

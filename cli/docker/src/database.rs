@@ -12,7 +12,7 @@ use std::time::Duration;
 
 use keyhole_client::rotator::registration::{LABEL, Registration};
 use keyhole_client::rotator::{OPERATOR_FILE, sections};
-use keyhole_domain::{SecretName, min_level};
+use keyhole_domain::SecretName;
 use keyhole_proto::v1;
 use keyhole_rotator::config;
 use keyhole_rotator::sources::setup::{Dialect, Setup, SetupMode, alternating_role_names};
@@ -131,7 +131,6 @@ impl Database {
         LocalRotator::check(&self.secret).await?;
 
         let mut reconciler = Reconciler::connect(session).await?;
-        reconciler.manager.require_level(min_level::COMPOSE_DATABASES, "'database'").await?;
         let registration =
             Registration::new(&session.global, &mut reconciler.manager, &self.secret).await?;
 

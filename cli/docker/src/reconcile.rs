@@ -8,7 +8,7 @@ use std::time::Duration;
 
 use keyhole_client::manager::{ManagerClient, failure_about, object_request};
 use keyhole_client::secrets::{self, AppliedSecret, apply, lost_rollback_warning, remove};
-use keyhole_domain::{ImportedVersions, MAX_REQUEST_BYTES, min_level};
+use keyhole_domain::{ImportedVersions, MAX_REQUEST_BYTES};
 use keyhole_proto::v1;
 use keyhole_secmem::SecretBytes;
 use keyhole_terminal::failure::Failure;
@@ -80,10 +80,7 @@ impl<'a> Reconciler<'a> {
         let mut manager = session.manager().await?;
         let mut facts = ClusterFacts::default();
         match manager.seal_recipient().await {
-            Ok(recipient) => {
-                recipient.require_level(min_level::DOCKER_PROJECTS, "'keyhole docker'")?;
-                facts.level = recipient.level;
-            }
+            Ok(_) => {}
             // An operator who may only read can still scale a service.
             Err(failure) if failure.grpc_code() == Some(Code::PermissionDenied) => {
                 facts.is_read_only = true

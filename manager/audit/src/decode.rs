@@ -2,7 +2,6 @@
 //!
 //! Invariant: a line that reports missing lines, or that cannot be parsed, becomes a [`Gap`].
 
-use keyhole_domain::min_level;
 use serde::de::IgnoredAny;
 use serde::{Deserialize, Serialize};
 
@@ -151,6 +150,8 @@ pub struct Decoder {
     partial: Option<EventLine>,
 }
 
+/// Nodes of a lower level reported no reads.
+const REPORTED_READS_LEVEL: u32 = 2;
 const SUPPRESSED: &str = "did not log every refused request, because there were too many";
 
 impl Decoder {
@@ -325,7 +326,7 @@ impl OtherLine {
 /// The gap that an event implies for the time before it.
 fn gap_before(event: &Event) -> Option<Gap> {
     let had_old_node = event.facts.changes.iter().any(|change| {
-        matches!(change.what, ChangeKind::NodeUpgraded { from_level } if from_level < min_level::REPORTED_READS)
+        matches!(change.what, ChangeKind::NodeUpgraded { from_level } if from_level < REPORTED_READS_LEVEL)
     });
     if event.format == Format::ObjectsOnly {
         return Some(Gap::new(event.at, Missing::All, "ran a release before 0.3"));

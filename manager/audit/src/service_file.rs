@@ -155,8 +155,7 @@ fn resolve_spec(
     args: &ServiceArgs<'_>,
 ) -> Result<(ServiceRequest, Vec<String>), FileError> {
     let state = scoped.state;
-    let mut spec =
-        args.spec_without_grants(state.level()).map_err(|error| FileError::new(index, error))?;
+    let mut spec = args.spec_without_grants().map_err(|error| FileError::new(index, error))?;
     let mut new_fields = Vec::new();
     for (grant_index, grant_args) in (0..).zip(&args.grants) {
         let mut grant = grant_args.resolve(scoped).map_err(|error| FileError {

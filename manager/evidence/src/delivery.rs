@@ -2,7 +2,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use keyhole_domain::{NodeId, SecretId, ServiceName, min_level};
+use keyhole_domain::{NodeId, SecretId, ServiceName};
 use keyhole_state::{Grant, Revocation, ScopedState, Service, State, Task, TaskAdmission};
 
 use crate::routes::contents_of;
@@ -19,7 +19,7 @@ pub enum Change {
     /// These services were changed or removed. An offline node may still serve an earlier one with
     /// such a name.
     Services(BTreeSet<ServiceName>),
-    /// The command does not say; releases before 0.4 send this for services.
+    /// The request does not say, so every node is awaited.
     Unknown,
 }
 
@@ -83,18 +83,13 @@ pub fn awaited_nodes(state: &State, change: &Change) -> BTreeSet<NodeId> {
         Change::SecretsOrGrants(secrets) => {
             (HolderCheck::ServiceWait, unpinned_tasks(state, secrets))
         }
-        Change::Services(services)
-            if state.level() >= min_level::REVOCATIONS || all_exist(state, services) =>
-        {
+        Change::Services(services) => {
             let service_ids = services.iter().filter_map(|name| state.service_id(name));
             let tasks =
                 service_ids.flat_map(|service| state.tasks_of_service(service).with_ended());
             (HolderCheck::ServiceWait, tasks.collect())
         }
-        // Below cluster level 3, nothing records where a removed service has run.
-        Change::Services(_) | Change::Unknown => {
-            (HolderCheck::ServiceWait, state.tasks().with_ended().collect())
-        }
+        Change::Unknown => (HolderCheck::ServiceWait, state.tasks().with_ended().collect()),
     };
     let mut nodes = BTreeSet::new();
     for task in tasks {
@@ -105,17 +100,13 @@ pub fn awaited_nodes(state: &State, change: &Change) -> BTreeSet<NodeId> {
     for (node, revocation) in state.revocations() {
         let reason = Reason::Revocation { has_tasks: !revocation.tasks.is_empty() };
         if revocation.unconfirmed.is_some()
-            && change.affects(state, &revocation)
+            && change.affects(state, revocation)
             && caller.is_blocked_by(&reason)
         {
             nodes.insert(node);
         }
     }
     nodes
-}
-
-fn all_exist(state: &State, services: &BTreeSet<ServiceName>) -> bool {
-    services.iter().all(|name| state.service_id(name).is_some())
 }
 
 /// The tasks with an unpinned grant of one of these secrets, or of a result rendered from one.

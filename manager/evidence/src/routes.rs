@@ -110,7 +110,7 @@ fn add_revoked_routes(state: &State, secret: SecretId, routes: &mut Vec<Route>) 
     // Built lazily, because most secrets have no revocation.
     let mut listed = None;
     for (node, revocation) in state.revocations() {
-        let Revocation { service, name, secrets, tasks: revoked_tasks, unconfirmed } = &*revocation;
+        let Revocation { service, name, secrets, tasks: revoked_tasks, unconfirmed } = revocation;
         for revoked in
             secrets.iter().filter(|revoked| contents_of(state, revoked).any(|id| id == secret))
         {

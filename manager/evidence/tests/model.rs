@@ -125,7 +125,7 @@ impl World {
         let mut world =
             Self { state: State::default(), machines: BTreeMap::new(), services, next_id: 0 };
         world.run(Command::Init(Box::new(fixture::init_cluster())));
-        world.run(Command::RaiseLevel { level: 4, members: [1].into() });
+        world.run(Command::RaiseLevel { level: keyhole_domain::NEWEST_LEVEL, members: [1].into() });
         let name = "pw".parse().unwrap();
         world.run(Command::CreateSecret {
             id: secret(),

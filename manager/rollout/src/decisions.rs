@@ -51,8 +51,12 @@ pub struct Assessment {
 pub(crate) fn decide(facts: &Facts<'_>) -> Assessment {
     let mut progress = facts.history.clone();
     if facts.rollout.is_idle() {
-        let phase = facts.state.rollout_gap(facts.service.id).map_or(Phase::Idle, Phase::Unknown);
-        return Assessment { progress, phase, is_finished: true, ..Assessment::default() };
+        return Assessment {
+            progress,
+            phase: Phase::Idle,
+            is_finished: true,
+            ..Assessment::default()
+        };
     }
     let (phase, steps) = match facts.state.blocking_mismatch(facts.service) {
         Some(mismatch) => (Phase::Held(*mismatch), Vec::new()),

@@ -79,7 +79,6 @@ impl<'a> Report<'a> {
             Phase::Unanswered(node) => {
                 format!("node {} has not reported the health of its tasks", self.hostname(*node))
             }
-            Phase::Unknown(cause) => format!("its health is unknown, because {cause}"),
             Phase::Idle => return None,
             Phase::Healthy => match healthy {
                 0 => return None,
@@ -240,21 +239,6 @@ impl<'a> Report<'a> {
 
     /// Why a replica will not be restarted or notified for the latest change, or only with an outage.
     pub fn restart_warning(&self) -> Option<String> {
-        self.replica_warning().or_else(|| self.suspension())
-    }
-
-    fn suspension(&self) -> Option<String> {
-        let Facts { state, service, .. } = self.facts;
-        let action = match service.spec.on_rotate()? {
-            action if action.is_restart() => "restarts",
-            // An old node notifies its tasks by itself.
-            _ if state.runs_rollouts() => return None,
-            _ => "reloads",
-        };
-        Some(format!("{action} are suspended, because {}", state.rollout_gap(service.id)?))
-    }
-
-    fn replica_warning(&self) -> Option<String> {
         if let Some(replica) = self.left_out().next() {
             return Some(self.explain_not_restarted(replica));
         }

@@ -12,7 +12,7 @@ use std::collections::BTreeSet;
 use std::sync::Arc;
 use std::time::Duration;
 
-use keyhole_domain::{Pod, Revision, ServiceId, TaskId, min_level};
+use keyhole_domain::{PREVIOUS_LEVEL, Pod, Revision, ServiceId, TaskId};
 use keyhole_proto::v1;
 use keyhole_state::{Command, LookupIntent, Outcome, Rejection, State};
 use keyhole_wire::format;
@@ -64,10 +64,10 @@ impl v1::dispatch_server::Dispatch for DispatchApi {
         let version = format::version(request.metadata()).to_owned();
         let level = format::level(request.metadata());
         let node = by.subject().id();
-        let answers = request.get_ref().answers;
         let stream = open_stream(&self.0, by, version, level, request.into_inner()).await?;
         let (sender, receiver) = mpsc::channel(IN_FLIGHT);
-        if answers {
+        // An older node gets its files, but its answers would be no evidence.
+        if level >= PREVIOUS_LEVEL {
             self.0.poller.register(node, &sender);
         }
         tokio::spawn(stream.run(sender));
@@ -137,10 +137,10 @@ impl v1::dispatch_server::Dispatch for DispatchApi {
             }
         }
 
-        if request.is_shutting_down && self.0.view(&by, State::level) >= min_level::FLEETS {
+        if request.is_shutting_down {
             self.0.sessions.announce_shutdown(node, applied);
         }
-        if request.is_stopping && self.0.view(&by, State::level) >= min_level::NODE_STOPS {
+        if request.is_stopping {
             self.0.propose(&by, Command::NoteNodeStop { node }).await?;
         }
 
@@ -255,9 +255,7 @@ async fn record_certificate(
     let is_renewed = manager.view(by, |state| {
         let Some(stored) = state.nodes().get(&node) else { return false };
         let is_first = issued <= Duration::from_nanos(stored.joined_at.0) + JOIN_TIMEOUT;
-        state.level() >= min_level::NODE_CERTIFICATES
-            && stored.certified_since < not_before
-            && !is_first
+        stored.certified_since < not_before && !is_first
     });
     if is_renewed {
         manager.propose(by, Command::NoteNodeCertificate { node, not_before }).await?;
@@ -345,8 +343,7 @@ async fn claim(
         node: by.subject().id(),
         cgroup: check_text("cgroup", request.cgroup)?,
         pod,
-        is_running: request.is_running
-            && manager.view(by, State::level) >= min_level::RUNNING_CLAIMS,
+        is_running: request.is_running,
         succeeds: request
             .succeeds
             .parse()

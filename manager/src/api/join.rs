@@ -8,7 +8,7 @@ use std::io;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
-use keyhole_domain::{JoinTerms, NodeId, PREVIOUS_LEVEL, min_level};
+use keyhole_domain::{JoinTerms, NodeId, PREVIOUS_LEVEL};
 use keyhole_proto::v1;
 use keyhole_state::{Command, Member, NewNode, Rejection, State, TokenRole, UnconstrainedPolicy};
 use keyhole_wire::format;
@@ -86,9 +86,7 @@ impl v1::ca_server::Ca for CaApi {
 
     async fn renew(&self, request: Request<v1::RenewRequest>) -> Reply<v1::Certificate> {
         let mut by = self.0.authorize_or_catch_up::<act::Renew, _>(&request).await?;
-        if by.subject().role() == Role::Node
-            && self.0.view(&by, State::level) >= min_level::NODE_CERTIFICATES
-        {
+        if by.subject().role() == Role::Node {
             // A lagging manager would mistake a replaced key for the current one.
             by = self.0.authorize_latest(&request).await?;
         }
@@ -422,9 +420,8 @@ async fn add_node(
 ) -> Result<(NodeId, Option<String>), Status> {
     // Kubernetes vouches for the names of its machines.
     let is_name_taken = machine.is_none() && has_connected_node(manager, by, &hostname).await;
-    let is_strict = manager.view_cluster(by, |state, cluster| {
-        Ok(cluster.unconstrained == UnconstrainedPolicy::Deny && state.level() >= min_level::FLEETS)
-    })?;
+    let is_strict = manager
+        .view_cluster(by, |_, cluster| Ok(cluster.unconstrained == UnconstrainedPolicy::Deny))?;
     let consequence = if is_strict {
         "this one meets no host name constraint until an admin has replaced or removed the other"
     } else {

@@ -6,8 +6,7 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use keyhole_domain::min_level;
-use keyhole_state::{Command, State};
+use keyhole_state::Command;
 use tokio::time::{Instant, sleep};
 
 use crate::authz::{Authorized, OwnWork};
@@ -69,12 +68,7 @@ async fn reconcile(
     let machines = api.machine_uids().await.map_err(|error| error.to_string())?;
     for (id, _) in nodes.into_iter().filter(|(_, machine)| !machines.contains(machine)) {
         tracing::info!(node = %id, "removing a node, because Kubernetes no longer has its machine");
-        let removal = if manager.view(by, State::level) >= min_level::FLEETS {
-            Command::ExpireNode { id }
-        } else {
-            Command::RemoveNode { id, is_forced: false }
-        };
-        manager.propose_if_due(by, removal).await?;
+        manager.propose_if_due(by, Command::ExpireNode { id }).await?;
     }
     Ok(())
 }

@@ -26,9 +26,10 @@ impl OwnerSearch {
         if rollout.is_idle() || service.spec.pods.is_empty() {
             return None;
         }
-        let unobserved = state.tasks_of_service(service.id).running().filter(|task| {
-            !(observation.has_answered(task.node) && state.supports_rollouts(task.node))
-        });
+        let unobserved = state
+            .tasks_of_service(service.id)
+            .running()
+            .filter(|task| !observation.has_answered(task.node));
         Some(Self {
             service: service.clone(),
             last_index: state.index(),

@@ -82,10 +82,6 @@ impl OpaqueTemplate<'_> {
         &self.0.inputs
     }
 
-    pub(crate) fn needs_level_3(&self) -> bool {
-        self.0.needs_level_3()
-    }
-
     pub(crate) fn work_bytes(&self, size_of_input: impl Fn(usize) -> u64) -> u64 {
         self.0.work_bytes(size_of_input)
     }

@@ -3,9 +3,11 @@
 
 use std::collections::BTreeSet;
 
-use keyhole_domain::{NodeId, SecretId, ServiceId, Timestamp, Version, min_level};
+use keyhole_domain::{NodeId, SecretId, ServiceId, Timestamp, Version};
 
-use crate::{Actor, AuditHead, Command, Envelope, Rejection, RowKey, State, Task, TokenRole};
+use crate::{
+    Actor, AuditHead, Command, Envelope, Rejection, RowKey, State, Task, TokenRole, min_level,
+};
 
 /// The effects of a command on the state.
 #[derive(Debug, Clone, PartialEq, Eq)]

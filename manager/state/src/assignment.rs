@@ -6,14 +6,13 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
 use keyhole_domain::{
-    AssignedGrant, AssignedTask, Assignment, Constraint, NodeId, Pod, SecretId, ServiceId,
-    ValueKey, min_level,
+    AssignedGrant, AssignedTask, Assignment, Constraint, NodeId, Pod, SecretId, ServiceId, ValueKey,
 };
 use parking_lot::Mutex;
 
 use crate::level::level_refusal;
 use crate::task::PAUSED_REASON;
-use crate::{Availability, Grant, Node, Service, State, Task, UnconstrainedPolicy};
+use crate::{Availability, Grant, Node, Service, State, Task, UnconstrainedPolicy, min_level};
 
 /// Whether a task gets secrets now.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -99,7 +98,7 @@ impl State {
     pub fn unmet_constraint<'a>(&self, constraints: &'a [Constraint]) -> Option<&'a Constraint> {
         constraints.iter().find(|constraint| {
             !self.nodes.is_empty()
-                && !self.nodes.values().any(|node| constraint.admits(&node.facts(), self.level))
+                && !self.nodes.values().any(|node| constraint.admits(&node.facts()))
         })
     }
 
@@ -107,7 +106,7 @@ impl State {
     pub(crate) fn refusal_by_all(&self, constraints: &[Constraint]) -> Option<String> {
         let mut refusal = None;
         for node in self.nodes.values() {
-            if constraints.iter().all(|constraint| constraint.admits(&node.facts(), self.level)) {
+            if constraints.iter().all(|constraint| constraint.admits(&node.facts())) {
                 refusal = Some((node, node.placement_refusal(constraints, self.level)?));
             }
         }
@@ -159,7 +158,7 @@ impl State {
             Ok(grants) => (grants, None),
             Err(reason) => ([].into(), Some(reason)),
         };
-        // The leader orders restarts. An old node would restart its tasks by itself.
+        // The leader orders restarts, so the node need not know of them.
         let on_rotate = service.spec.on_rotate().filter(|action| !action.is_restart());
         Some(AssignedTask {
             id: task.id,
@@ -168,8 +167,6 @@ impl State {
             rejected,
             on_rotate,
             is_canary,
-            is_held: self.blocking_mismatch(service).is_some()
-                || (on_rotate.is_some() && self.paces_notifications(task.node)),
         })
     }
 

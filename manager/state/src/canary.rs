@@ -9,12 +9,12 @@
 use std::collections::BTreeSet;
 use std::sync::Arc;
 
-use keyhole_domain::{NodeId, OnRotate, SecretId, ServiceId, TaskId, ValueKey, Version, min_level};
+use keyhole_domain::{NodeId, OnRotate, SecretId, ServiceId, TaskId, ValueKey, Version};
 
 use crate::apply::{ApplyContext, CommandEffects};
 use crate::{
     Grant, Outcome, Rejection, RenderedResult, RotateItem, RowKey, Secret, SecretVersion, State,
-    Task, TaskAdmission, changed_results,
+    Task, TaskAdmission, changed_results, min_level,
 };
 
 /// The most canary tasks in a group. Every secret in a group stores its own copy of the list of

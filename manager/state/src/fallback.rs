@@ -12,6 +12,7 @@ use keyhole_domain::{SecretId, ServiceId, TaskId, Timestamp, ValueKey, Version};
 
 pub use self::results::FallbackResult;
 use crate::apply::CommandEffects;
+use crate::min_level;
 use crate::{
     ChangedSecret, Finding, Grant, Outcome, Rejection, ReplicaRef, Rollout, RolloutChange,
     RolloutProgress, RowKey, Secret, Service, State, Task,
@@ -213,7 +214,9 @@ impl State {
         let Some(task) = self.running_task(&id) else { return };
         let Task { service, node, .. } = *task;
         // A pod restarts in place.
-        if task.pod.is_some() || task.claimed_index != self.index || !self.supports_rollouts(node) {
+        let is_paced = self.level >= min_level::PACED_NOTIFICATIONS
+            && self.nodes.get(&node).is_some_and(|node| node.level >= min_level::ROLLOUTS);
+        if task.pod.is_some() || task.claimed_index != self.index || !is_paced {
             return;
         }
         if let Some(rollout) = self.rollouts.get_mut(&service)

@@ -1,7 +1,7 @@
 //! Sample data for tests and simulations: the first command of a cluster, and its managers. The
 //! keys are dummies that nobody can decrypt.
 
-use keyhole_domain::{ClusterId, Labels, NodeId, SecretId, Timestamp};
+use keyhole_domain::{ClusterId, Labels, NEWEST_LEVEL, NodeId, SecretId, Timestamp};
 
 use crate::{
     Actor, Command, Envelope, InitCluster, KeySeal, Member, SealedKey, SealedValue, State,
@@ -40,12 +40,12 @@ pub fn init_cluster() -> InitCluster {
     }
 }
 
-/// A cluster at level 3 whose only secret is `db`.
+/// A cluster whose only secret is `db`.
 #[expect(clippy::unwrap_used, reason = "the name is valid")]
 pub fn state_with_secret() -> (State, SecretId) {
     let mut state = State::default();
     apply(&mut state, Command::Init(Box::new(init_cluster())));
-    apply(&mut state, Command::RaiseLevel { level: 3, members: [1].into() });
+    apply(&mut state, Command::RaiseLevel { level: NEWEST_LEVEL, members: [1].into() });
     let id = SecretId::from_entropy([1; 16]);
     let name = "db".parse().unwrap();
     let value = SealedValue { epoch: 1, salt: [0; 32], ciphertext: vec![0; 17], expires_at: None };

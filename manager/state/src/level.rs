@@ -10,9 +10,11 @@
 
 use std::collections::BTreeSet;
 
-use keyhole_domain::{NodeId, Timestamp, min_level};
+use keyhole_domain::{NodeId, Timestamp};
 
-use crate::{Command, Node, Outcome, Rejection, RowKey, Service, State, apply::CommandEffects};
+use crate::{
+    Command, Node, Outcome, Rejection, RowKey, Service, State, apply::CommandEffects, min_level,
+};
 
 /// The lowest level at which this release serves nodes and operators.
 const FLOOR: u32 = 5;
@@ -54,7 +56,7 @@ impl State {
         self.services.values().find_map(|service| {
             let admits = |node: &Node, level| {
                 let constraints = &service.spec.constraints;
-                constraints.iter().all(|constraint| constraint.admits(&node.facts(), level))
+                constraints.iter().all(|constraint| node.meets(constraint, level))
             };
             let differs = |node: &&Node| {
                 admits(node, self.level) != admits(node, min_level::CASELESS_HOSTNAMES)

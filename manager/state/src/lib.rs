@@ -28,6 +28,7 @@ mod keyring;
 mod level;
 mod member;
 mod migration;
+mod min_level;
 mod mismatch;
 mod node;
 mod node_cache;
@@ -72,7 +73,7 @@ pub use command::{
     Actor, ClusterChange, Command, Envelope, GrantRequest, InitCluster, NodeChange, RotateItem,
 };
 pub use departure::{ExpiredNode, OfflineTimes};
-pub use expiry::{EXPIRY_LABEL, has_expiry_label, with_expiry_label};
+pub use expiry::{EXPIRY_LABEL, has_expiry_label};
 pub use fallback::{
     Attempt, Fallback, FallbackDecision, FallbackResult, FallbackUpdate, WorkingVersion,
     WorkingVersions, changed_values,

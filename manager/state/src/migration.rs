@@ -3,13 +3,15 @@
 //! Invariant: a step belongs to a released level once that release is out, and then never changes,
 //! because managers replay old raises.
 
+use std::collections::BTreeSet;
 use std::sync::Arc;
 
-use keyhole_domain::{FailureAction, Labels, ServiceId, Timestamp, min_level};
+use keyhole_domain::{FailureAction, Labels, NodeId, Revision, SecretId, ServiceId, Timestamp};
 
 use crate::apply::CommandEffects;
 use crate::{
-    ChangedSecret, EXPIRY_LABEL, Revocation, RolloutChange, RowKey, State, has_expiry_label,
+    ChangedSecret, EXPIRY_LABEL, Revocation, RolloutChange, RowKey, Service, State,
+    has_expiry_label, min_level,
 };
 
 impl State {
@@ -54,6 +56,46 @@ impl State {
                 node_record.add_revocation(Revocation { unconfirmed, ..revocation });
             }
         }
+    }
+
+    fn estimate_revocations(&self, service: &Service) -> Vec<(NodeId, Revocation)> {
+        let nodes = self.remembered_nodes(service.id);
+        if nodes.is_empty() {
+            return Vec::new();
+        }
+        let ever_granted = self.revoked_secrets(service.all_grants());
+        let granted: BTreeSet<SecretId> = service.live_grants().map(|grant| grant.secret).collect();
+        let mut revocations = Vec::new();
+        for node in nodes.iter().filter_map(|id| self.nodes.get(id)) {
+            let may_serve = self.may_serve(node.id, service);
+            let secrets: Vec<_> = ever_granted
+                .iter()
+                .filter(|secret| !may_serve || !granted.contains(&secret.id))
+                .cloned()
+                .collect();
+            if secrets.is_empty() {
+                continue;
+            }
+            let index = if may_serve { service.index } else { service.index.max(node.index) };
+            let revocation = Revocation {
+                service: service.id,
+                name: service.name.clone(),
+                secrets,
+                tasks: self.running_task_ids(node.id, service.id),
+                unconfirmed: Some(Revision { index, ..self.revision() }),
+            };
+            revocations.push((node.id, revocation));
+        }
+        revocations
+    }
+
+    /// The nodes of a service's running tasks and of its remembered ended tasks.
+    fn remembered_nodes(&self, service: ServiceId) -> BTreeSet<NodeId> {
+        self.tasks
+            .by_service(service)
+            .filter(|task| task.end.as_ref().is_none_or(|end| !end.rejected))
+            .map(|task| task.node)
+            .collect()
     }
 
     /// Assumes that each node has cached all that it has run.

@@ -10,6 +10,7 @@ use keyhole_domain::{
     Timestamp,
 };
 
+use crate::min_level;
 use crate::{
     NodeChange, Outcome, Rejection, Revocation, RowKey, State,
     apply::{ApplyContext, CommandEffects},
@@ -126,6 +127,14 @@ impl Node {
         self.stopped_at.is_some() || self.shut_down_at.is_some()
     }
 
+    pub(crate) fn meets(&self, constraint: &Constraint, level: u32) -> bool {
+        if level >= min_level::CASELESS_HOSTNAMES {
+            constraint.admits(&self.facts())
+        } else {
+            constraint.admits_case_sensitively(&self.facts())
+        }
+    }
+
     /// Why it may not run a service with these constraints. The text follows the node's name.
     pub(crate) fn placement_refusal(
         &self,
@@ -133,7 +142,7 @@ impl Node {
         level: u32,
     ) -> Option<String> {
         for constraint in constraints {
-            if !constraint.admits(&self.facts(), level) {
+            if !self.meets(constraint, level) {
                 return Some(format!("does not meet the constraint {constraint}"));
             }
             if self.is_name_withheld && constraint.hostname().is_some() {

@@ -4,10 +4,10 @@
 //! Invariant: only the node's own report clears a record, and never one that is older than the
 //! service's last claim there. Time does not, because an offline node can keep a task running.
 
-use keyhole_domain::{NodeId, Revision, ServiceId, min_level};
+use keyhole_domain::{NodeId, Revision, ServiceId};
 
 use crate::apply::CommandEffects;
-use crate::{Outcome, Rejection, RowKey, State};
+use crate::{Outcome, Rejection, RowKey, State, min_level};
 
 impl State {
     /// Whether a node that has run a service may still have its files, in a task or in its cache.

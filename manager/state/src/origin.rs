@@ -7,14 +7,12 @@
 use std::collections::BTreeSet;
 use std::ops::Bound;
 
-use keyhole_domain::{
-    Labels, SecretId, SecretName, SectionName, Version, is_same_store, min_level,
-};
+use keyhole_domain::{Labels, SecretId, SecretName, SectionName, Version, is_same_store};
 
 use crate::apply::{ApplyContext, CommandEffects};
 use crate::{
     Outcome, Rejection, RenderedResult, RotateItem, RowKey, SealedValue, Secret, State,
-    changed_results,
+    changed_results, min_level,
 };
 
 /// The longest stamp, and the longest description of a store, in bytes.

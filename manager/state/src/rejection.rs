@@ -163,8 +163,6 @@ pub enum Rejection {
     TooManyTasks { node: NodeId, limit: usize },
     #[error("task {task} belongs to another node")]
     TaskOnOtherNode { task: String },
-    #[error("{what} needs cluster level {level}")]
-    NeedsLevel { what: String, level: u32 },
     #[error("the cluster is at level {current} and cannot go back to level {level}")]
     LevelDowngrade { level: u32, current: u32 },
     #[error(
@@ -345,7 +343,6 @@ impl Rejection {
             | Self::NotForwarded { .. }
             | Self::Autolock { .. }
             | Self::AuditHeadRegressed { .. }
-            | Self::NeedsLevel { .. }
             | Self::LevelDowngrade { .. }
             | Self::TaskOnOtherNode { .. }
             | Self::NoSource { .. }

@@ -6,16 +6,15 @@
 //! Invariant: from cluster level 3 on, a revocation stays until the node has confirmed it and all
 //! tasks that ran before it have ended.
 
-use std::borrow::Cow;
 use std::collections::{BTreeMap, BTreeSet};
 
 use keyhole_domain::{
-    NodeId, PodPattern, ReadPattern, Revision, SecretId, ServiceId, ServiceName, TaskId, min_level,
+    NodeId, PodPattern, ReadPattern, Revision, SecretId, ServiceId, ServiceName, TaskId,
 };
 
 use crate::apply::CommandEffects;
 use crate::task::MAX_LIVE_TASKS;
-use crate::{Command, Grant, Node, Outcome, Rejection, RowKey, Service, State};
+use crate::{Command, Grant, Node, Outcome, Rejection, RowKey, Service, State, min_level};
 
 /// The secrets revoked from one service on one node.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -94,18 +93,11 @@ impl Node {
 
 impl State {
     /// All revocations that may still matter, each with its node.
-    ///
-    /// Below cluster level 3 none are stored. They are then estimated from each service's previous
-    /// spec, and never count as confirmed.
-    pub fn revocations(&self) -> Vec<(NodeId, Cow<'_, Revocation>)> {
-        if self.level < min_level::REVOCATIONS {
-            let estimated =
-                self.services.values().flat_map(|service| self.estimate_revocations(service));
-            return estimated.map(|(node, revocation)| (node, Cow::Owned(revocation))).collect();
-        }
-        let stored = self.nodes.values().flat_map(|node| {
-            node.revocations.iter().map(|revocation| (node.id, Cow::Borrowed(revocation)))
-        });
+    pub fn revocations(&self) -> Vec<(NodeId, &Revocation)> {
+        let stored = self
+            .nodes
+            .values()
+            .flat_map(|node| node.revocations.iter().map(|revocation| (node.id, revocation)));
         stored.collect()
     }
 
@@ -115,10 +107,6 @@ impl State {
         services: &BTreeSet<ServiceId>,
     ) -> BTreeMap<ServiceId, BTreeSet<NodeId>> {
         let mut served: BTreeMap<ServiceId, BTreeSet<NodeId>> = BTreeMap::new();
-        if self.level < min_level::REVOCATIONS {
-            let existing = services.iter().filter_map(|id| self.services.get(id));
-            served.extend(existing.map(|service| (service.id, self.remembered_nodes(service.id))));
-        }
         for node in self.nodes.values() {
             for service in node.served.intersection(services) {
                 served.entry(*service).or_default().insert(node.id);
@@ -351,46 +339,6 @@ impl State {
                 effects.nodes.insert(node);
             }
         }
-    }
-
-    pub(crate) fn estimate_revocations(&self, service: &Service) -> Vec<(NodeId, Revocation)> {
-        let nodes = self.remembered_nodes(service.id);
-        if nodes.is_empty() {
-            return Vec::new();
-        }
-        let ever_granted = self.revoked_secrets(service.all_grants());
-        let granted: BTreeSet<SecretId> = service.live_grants().map(|grant| grant.secret).collect();
-        let mut revocations = Vec::new();
-        for node in nodes.iter().filter_map(|id| self.nodes.get(id)) {
-            let may_serve = self.may_serve(node.id, service);
-            let secrets: Vec<_> = ever_granted
-                .iter()
-                .filter(|secret| !may_serve || !granted.contains(&secret.id))
-                .cloned()
-                .collect();
-            if secrets.is_empty() {
-                continue;
-            }
-            let index = if may_serve { service.index } else { service.index.max(node.index) };
-            let revocation = Revocation {
-                service: service.id,
-                name: service.name.clone(),
-                secrets,
-                tasks: self.running_task_ids(node.id, service.id),
-                unconfirmed: Some(Revision { index, ..self.revision() }),
-            };
-            revocations.push((node.id, revocation));
-        }
-        revocations
-    }
-
-    /// The nodes of a service's running tasks and of its remembered ended tasks.
-    pub(crate) fn remembered_nodes(&self, service: ServiceId) -> BTreeSet<NodeId> {
-        self.tasks
-            .by_service(service)
-            .filter(|task| task.end.as_ref().is_none_or(|end| !end.rejected))
-            .map(|task| task.node)
-            .collect()
     }
 
     pub(crate) fn running_task_ids(&self, node: NodeId, service: ServiceId) -> BTreeSet<TaskId> {

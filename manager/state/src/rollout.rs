@@ -12,12 +12,13 @@ use std::time::Duration;
 
 use keyhole_domain::{
     NodeId, OnRotate, Revision, SecretId, ServiceId, TaskId, Timestamp, ValueKey, Version,
-    min_level,
 };
 
 pub(crate) use self::track::VersionSwitches;
 use crate::apply::CommandEffects;
-use crate::{Attempt, Outcome, Rejection, RowKey, Service, ServiceSpec, State, WorkingVersions};
+use crate::{
+    Attempt, Outcome, Rejection, RowKey, Service, ServiceSpec, State, WorkingVersions, min_level,
+};
 
 /// The time of a read is by the clock of its node.
 const CLOCK_MARGIN: Duration = Duration::from_secs(60);
@@ -383,36 +384,15 @@ impl RolloutProgress {
 }
 
 impl State {
-    /// Whether the cluster's level is high enough for the judge. A level below it records rollouts,
-    /// but they wait for the raise.
-    pub fn runs_rollouts(&self) -> bool {
-        self.level >= min_level::PACED_NOTIFICATIONS
-    }
-
     /// The active rollouts.
     pub fn rollouts(&self) -> &BTreeMap<ServiceId, Rollout> {
-        static SUSPENDED: BTreeMap<ServiceId, Rollout> = BTreeMap::new();
-        if self.runs_rollouts() { &self.rollouts } else { &SUSPENDED }
-    }
-
-    /// Whether a node takes part in rollouts. The tasks of any other node are not restarted, and
-    /// their health is unknown.
-    pub fn supports_rollouts(&self, node: NodeId) -> bool {
-        self.runs_rollouts()
-            && self.nodes.get(&node).is_some_and(|node| node.level >= min_level::ROLLOUTS)
+        &self.rollouts
     }
 
     /// Whether the leader decides when each task of such a service learns of a change.
     pub(crate) fn paces(&self, spec: &ServiceSpec) -> bool {
         spec.restarts()
             || (self.level >= min_level::PACED_NOTIFICATIONS && spec.on_rotate().is_some())
-    }
-
-    /// Whether a node leaves signals and reloads to the leader. Otherwise, a node before 0.6 sends
-    /// them by itself.
-    pub(crate) fn paces_notifications(&self, node: NodeId) -> bool {
-        let node_level = self.nodes.get(&node).map_or(0, |node| node.level);
-        self.level.min(node_level) >= min_level::PACED_NOTIFICATIONS
     }
 
     /// Whether a dormant rollout waits for this read by a service on a node.
@@ -453,20 +433,6 @@ impl State {
             }
         }
         effects
-    }
-
-    /// Why rollouts cannot restart and judge all running tasks of a service, if they cannot.
-    pub fn rollout_gap(&self, service: ServiceId) -> Option<String> {
-        let task = self
-            .tasks_of_service(service)
-            .running()
-            .find(|task| !self.supports_rollouts(task.node))?;
-        Some(if self.runs_rollouts() {
-            let hostname = &self.nodes.get(&task.node)?.hostname;
-            format!("node {hostname} needs Keyhole 0.4 or later")
-        } else {
-            format!("the cluster is below level {}", min_level::PACED_NOTIFICATIONS)
-        })
     }
 
     /// Stores the progress that the leader has assessed. A stale update is dropped, and the leader

@@ -8,11 +8,12 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use keyhole_domain::{
     Labels, MAX_PROBLEM_BYTES, Revision, SecretId, SecretName, Timestamp, ValueKey, Version,
-    min_level,
 };
 
 use crate::apply::{ApplyContext, CommandEffects};
-use crate::{Outcome, Rejection, RenderedResult, RotateItem, RowKey, SealedValue, State};
+use crate::{
+    Outcome, Rejection, RenderedResult, RotateItem, RowKey, SealedValue, State, min_level,
+};
 
 /// The longest name that a source may give a credential, in bytes.
 const MAX_CREDENTIAL_BYTES: usize = 128;
@@ -140,8 +141,9 @@ impl Rotation {
             .map(|(version, credential)| (*version, credential))
     }
 
-    /// An application that has outlived a revocation below level 4 needs no other proof.
-    fn is_proven(&self) -> bool {
+    /// Without a proof, the application may have copied its first login, and a revocation would lock it
+    /// out. One that has outlived a revocation below level 4 needs no other proof.
+    pub fn is_proven(&self) -> bool {
         self.has_proof
             .unwrap_or_else(|| self.credentials.keys().any(|version| self.is_revoked(*version)))
     }
@@ -174,11 +176,6 @@ impl State {
     /// The rotation state of each secret that has a source.
     pub fn rotations(&self) -> &BTreeMap<SecretId, Rotation> {
         &self.rotations
-    }
-
-    /// Whether the application may have copied its first login, and would be locked out by a revocation.
-    pub fn needs_proof(&self, rotation: &Rotation) -> bool {
-        self.level() >= min_level::LOGIN_PROOFS && !rotation.is_proven()
     }
 
     pub(crate) fn ask_rotation(
@@ -511,8 +508,7 @@ mod tests {
                     &SourceStep::Ending { version: Version::FIRST, now: true },
                 )
                 .unwrap();
-            state.level = 4;
-            assert_eq!(state.needs_proof(&state.rotations[&id]), needs_proof);
+            assert_eq!(!state.rotations[&id].is_proven(), needs_proof);
         }
     }
 }

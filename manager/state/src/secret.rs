@@ -7,14 +7,14 @@ use std::sync::Arc;
 
 use keyhole_domain::{
     ImportedVersions, KEPT_VERSIONS, Labels, SecretId, SecretName, Timestamp, ValueKey, Version,
-    check_value_len, min_level,
+    check_value_len,
 };
 
 use crate::{
     Command, Envelope, Outcome, Rejection, RenderedResult, RotateItem, Rotation, RowKey, State,
     Versions,
     apply::{ApplyContext, CommandEffects},
-    changed_results,
+    changed_results, min_level,
 };
 
 /// The length of the AES-GCM tag at the end of each ciphertext.
@@ -562,10 +562,6 @@ impl State {
         if value.size() > 0 || self.level < min_level::EMPTY_VALUES {
             check_value_len(value.size())
                 .map_err(|error| Rejection::Value { name: name.to_string(), error })?;
-        }
-        if value.expires_at.is_some() && self.level < min_level::EXPIRY_FIELDS {
-            let what = "a value with an expiry date".to_owned();
-            return Err(Rejection::NeedsLevel { what, level: min_level::EXPIRY_FIELDS });
         }
         let cluster = self.cluster.as_ref().ok_or(Rejection::NotInitialised)?;
         if value.epoch != cluster.epoch {

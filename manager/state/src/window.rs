@@ -1,9 +1,9 @@
 //! The managers' part of `window=`. The nodes decide when a window is open.
 
-use keyhole_domain::{AssignedWindow, SecretId, ServiceId, min_level};
+use keyhole_domain::{AssignedWindow, SecretId, ServiceId};
 
 use crate::apply::CommandEffects;
-use crate::{Grant, Outcome, Rejection, RowKey, Service, ServiceRequest, State};
+use crate::{Grant, Outcome, Rejection, RowKey, Service, ServiceRequest, State, min_level};
 
 impl Service {
     pub fn has_window(&self) -> bool {

@@ -82,21 +82,18 @@ impl ReloadHistory {
         Self { dir, entries: Mutex::new(entries) }
     }
 
-    /// Whether one of the task's files has changed its version since the program was last notified.
-    /// New files do not count, because the program has not read them before.
-    pub fn is_outdated(&self, task: &AssignedTask) -> bool {
+    /// Records the files that are new to the task. Its program has read no other version of them.
+    pub fn note_new_files(&self, task: &AssignedTask) {
         let mut entries = self.entries.lock();
         let before = entries.get(&task.id);
         let mut entry = before.cloned().unwrap_or_default();
-        let mut outdated = false;
         for (target, value) in files(task) {
-            outdated |= *entry.files.entry(target).or_insert_with(|| value.clone()) != value;
+            entry.files.entry(target).or_insert(value);
         }
         if before != Some(&entry) {
             self.write(task.id, &entry);
             entries.insert(task.id, entry);
         }
-        outdated
     }
 
     /// The versions of the task's files that its program has not been notified of.
@@ -193,6 +190,13 @@ mod tests {
 
     use super::*;
 
+    impl ReloadHistory {
+        fn is_outdated(&self, task: &AssignedTask) -> bool {
+            self.note_new_files(task);
+            self.entries.lock().get(&task.id).is_some_and(|entry| entry.differs_from(task))
+        }
+    }
+
     /// A task with these files, each with a version.
     fn task(files: &[(&str, u64)]) -> AssignedTask {
         let grant = |(target, version): &(&str, u64)| AssignedGrant {
@@ -216,7 +220,6 @@ mod tests {
             rejected: None,
             on_rotate: "signal:HUP".parse().ok(),
             is_canary: false,
-            is_held: false,
         }
     }
 

@@ -152,6 +152,5 @@ fn assigned(cgroup: u64, version: u64) -> AssignedTask {
         rejected: None,
         on_rotate: None,
         is_canary: false,
-        is_held: false,
     }
 }

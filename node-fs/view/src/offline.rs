@@ -77,7 +77,6 @@ impl OfflineTasks {
             rejected: Some(reason),
             on_rotate: None,
             is_canary: false,
-            is_held: false,
         };
         self.started.insert(id, refused);
     }
@@ -189,7 +188,6 @@ mod tests {
             rejected: None,
             on_rotate: None,
             is_canary: false,
-            is_held: false,
         }
     }
 

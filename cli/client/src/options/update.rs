@@ -3,7 +3,6 @@
 use std::time::Duration;
 
 use clap::{Args, ValueEnum};
-use keyhole_domain::min_level;
 use keyhole_proto::v1;
 
 /// Options for the rollouts of a service.
@@ -25,15 +24,6 @@ enum ActionArg {
     Rollback,
     Pause,
     Default,
-}
-
-/// The cluster level that these settings need, and their names for an error.
-pub fn required_level(update: v1::UpdateConfig) -> (u32, &'static str) {
-    if update.failure_action() == v1::FailureAction::Default {
-        (min_level::ROLLOUTS, "--update-parallelism or --update-monitor")
-    } else {
-        (min_level::FALLBACKS, "--update-failure-action")
-    }
 }
 
 impl UpdateOptions {

@@ -6,7 +6,7 @@ use clap::Args;
 use keyhole_client::manager::{ManagerClient, failure_about, object_request};
 use keyhole_client::options::global::GlobalOptions;
 use keyhole_domain::{
-    Constraint, DOCKER_RECORD_LABEL, Labels, NEWEST_LEVEL, NodeFacts, PROJECT_LABEL, shell_quote,
+    Constraint, DOCKER_RECORD_LABEL, Labels, NodeFacts, PROJECT_LABEL, shell_quote,
 };
 use keyhole_proto::v1;
 use keyhole_terminal::console::Console;
@@ -92,7 +92,7 @@ impl NodeReplaceArgs {
                 constraints.collect::<Result<_, _>>().map_err(Failure::new)?;
             let needs_id = needs_id(old, new, &constraints);
             for before in &constraints {
-                let admits_old = before.admits(&old_facts, NEWEST_LEVEL);
+                let admits_old = before.admits(&old_facts);
                 let after = if needs_id {
                     before.replacing_with_id(&old_facts, &new_facts)
                 } else {

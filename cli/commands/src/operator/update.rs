@@ -5,7 +5,6 @@ use clap::{Arg, Args};
 use keyhole_client::contexts::ContextStore;
 use keyhole_client::manager::{ManagerClient, failure_about, object_request};
 use keyhole_client::options::global::GlobalOptions;
-use keyhole_domain::min_level;
 use keyhole_proto::v1;
 use keyhole_terminal::console::Console;
 use keyhole_terminal::failure::Failure;
@@ -49,7 +48,6 @@ impl OperatorUpdateArgs {
         console: &mut Console,
     ) -> Result<(), Failure> {
         let mut manager = ManagerClient::connect(global).await?;
-        manager.require_level(min_level::OPERATOR_UPDATES, "'operator update'").await?;
         let found = manager.api.inspect_operator(object_request(&self.operator)).await;
         let old = found.map_err(failure_about(&self.operator))?.into_inner();
         let name = &old.name;

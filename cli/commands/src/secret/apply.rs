@@ -5,7 +5,6 @@ use keyhole_client::manager::{ManagerClient, object_request};
 use keyhole_client::options::global::GlobalOptions;
 use keyhole_client::options::labels::{self, Label};
 use keyhole_client::secrets::{AppliedSecret, SecretChange, apply_sealed, result_lines, seal};
-use keyhole_domain::min_level;
 use keyhole_proto::v1;
 use keyhole_terminal::console::Console;
 use keyhole_terminal::failure::Failure;
@@ -81,16 +80,9 @@ impl SecretApplyArgs {
         let values = values::read(verb, items, options, console)?;
 
         let mut manager = ManagerClient::connect(global).await?;
-        if self.dry_run {
-            // A manager before 0.3 would commit the change.
-            manager.require_level(min_level::DRY_RUNS, "--dry-run").await?;
-        }
-        if self.template {
-            manager.require_level(min_level::TEMPLATES, "a template").await?;
-        }
         let request = v1::ApplySecretsRequest {
             labels,
-            trial: self.canary.request(&mut manager).await?,
+            trial: self.canary.request(),
             items: seal(&manager.seal_recipient().await?, InputPurpose::Apply, values)?,
             expires_at,
             force: self.force,

@@ -8,7 +8,7 @@ use std::process::Stdio;
 use std::time::Duration;
 
 use clap::{ArgGroup, Args};
-use keyhole_domain::{min_level, rollback_command};
+use keyhole_domain::rollback_command;
 use keyhole_proto::v1;
 use tokio::process::Command;
 use tokio::time::{Instant, sleep, timeout};
@@ -65,16 +65,8 @@ impl CanaryOptions {
         self.canary.is_some() || !self.canary_task.is_empty()
     }
 
-    pub(super) async fn request(
-        &self,
-        manager: &mut ManagerClient,
-    ) -> Result<Option<v1::TrialRequest>, Failure> {
-        if !self.is_enabled() {
-            return Ok(None);
-        }
-        // Below this level, nobody judges a canary's health.
-        manager.require_level(min_level::PACED_NOTIFICATIONS, "--canary").await?;
-        Ok(Some(v1::TrialRequest { tasks: self.canary_task.clone() }))
+    pub(super) fn request(&self) -> Option<v1::TrialRequest> {
+        self.is_enabled().then(|| v1::TrialRequest { tasks: self.canary_task.clone() })
     }
 
     /// Watches the canaries of these versions, and commits the verdict.

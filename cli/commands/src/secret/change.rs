@@ -4,7 +4,6 @@ use clap::Args;
 use keyhole_client::manager::{ManagerClient, failure_about, object_request};
 use keyhole_client::options::global::GlobalOptions;
 use keyhole_client::options::labels::{self, Label};
-use keyhole_domain::min_level;
 use keyhole_proto::v1;
 use keyhole_proto::v1::rollback_secrets_request::Item;
 use keyhole_terminal::console::Console;
@@ -85,11 +84,6 @@ impl SecretRollbackArgs {
         let items = self.items()?;
         let force = self.force;
         let mut manager = ManagerClient::connect(global).await?;
-        if items.len() > 1 {
-            manager
-                .require_level(min_level::BATCH_ROLLBACKS, "a rollback of several secrets")
-                .await?;
-        }
         let changed = send_confirmed(console, force, async |ask| {
             let [Item { secret, to }] = &items[..] else {
                 let request = v1::RollbackSecretsRequest { items: items.clone(), force, ask };
@@ -161,9 +155,6 @@ impl SecretUpdateArgs {
         }
         let label_add = labels::to_map(&self.label_add)?;
         let mut manager = ManagerClient::connect(global).await?;
-        if self.origin_rm {
-            manager.require_level(min_level::EXTERNAL_STORES, "--origin-rm").await?;
-        }
         let name = self.secret;
         let request = v1::UpdateSecretRequest {
             secret: name.clone(),

@@ -79,7 +79,7 @@ impl SecretRotateArgs {
         if self.value.generate {
             reject_if_rotator_managed(&mut manager, &self.what[0]).await?;
         }
-        let trial = self.canary.request(&mut manager).await?;
+        let trial = self.canary.request();
         let items = secrets::seal(&manager.seal_recipient().await?, InputPurpose::Rotate, values)?;
         let explain_refusal = secrets::refusal_for(&items);
         let request = v1::RotateSecretsRequest {

@@ -6,8 +6,6 @@ use std::path::{Path, PathBuf};
 use clap::Args;
 use keyhole_client::manager::{ManagerClient, failure_about, object_request};
 use keyhole_client::options::global::GlobalOptions;
-use keyhole_client::options::update;
-use keyhole_domain::min_level;
 use keyhole_proto::v1;
 use keyhole_terminal::console::Console;
 use keyhole_terminal::failure::Failure;
@@ -57,14 +55,6 @@ impl ServiceApplyArgs {
         let ServiceFile { name, services, lines } = self.read()?;
         let owner = name.unwrap_or_default();
         let mut manager = ManagerClient::connect(global).await?;
-        manager.require_level(min_level::SERVICE_FILES, "a file of services").await?;
-        let updates = services.iter().filter_map(|service| service.update);
-        if let Some((level, options)) = updates.map(update::required_level).max() {
-            manager.require_level(level, options).await?;
-        }
-        if services.iter().flat_map(|service| &service.grants).any(|grant| grant.window() > 0) {
-            manager.require_level(min_level::WINDOWS, "window=").await?;
-        }
         let Self { prune, dry_run, .. } = self;
         let request = v1::ApplyServicesRequest { services, owner, prune, dry_run, ask: false };
         let send = async |ask| {

@@ -6,8 +6,8 @@ use clap::Args;
 use keyhole_client::manager::{ManagerClient, failure_about, object_request};
 use keyhole_client::options::global::GlobalOptions;
 use keyhole_client::options::labels::{self, Label};
-use keyhole_client::options::update::{self, UpdateOptions};
-use keyhole_domain::{OnRotate, OnRotateError, PodPattern, min_level};
+use keyhole_client::options::update::UpdateOptions;
+use keyhole_domain::{OnRotate, OnRotateError, PodPattern};
 use keyhole_proto::v1;
 use keyhole_terminal::console::Console;
 use keyhole_terminal::failure::Failure;
@@ -170,10 +170,6 @@ impl ServiceCreateArgs {
             ask: false,
         };
         let mut manager = ManagerClient::connect(global).await?;
-        require_level(&mut manager, !request.pods.is_empty(), &request.grants).await?;
-        if let Some((level, options)) = request.update.map(update::required_level) {
-            manager.require_level(level, options).await?;
-        }
         let send = async |ask| {
             let request = v1::CreateServiceRequest { ask, ..request.clone() };
             manager.api.create_service(request).await.map_err(failure_about(name.as_str()))
@@ -251,12 +247,6 @@ impl ServiceUpdateArgs {
         console: &mut Console,
     ) -> Result<(), Failure> {
         let mut manager = ManagerClient::connect(global).await?;
-        let has_pods = !(request.pods_add.is_empty() && request.pods_rm.is_empty());
-        require_level(&mut manager, has_pods, &request.secret_add).await?;
-        if let Some((level, options)) = request.update.map(update::required_level) {
-            manager.require_level(level, options).await?;
-        }
-
         let mut attempt = 1;
         let changed = loop {
             match self.merge_and_send(request.clone(), &mut manager, console).await {
@@ -339,28 +329,6 @@ async fn fetch_service(
         .await
         .map_err(failure_about(name))?
         .into_inner())
-}
-
-/// Checks that the cluster supports `--pods`, `field=`, `reads=` and `window=`, if they are used.
-/// An older manager would silently ignore these options, and grant more than intended.
-async fn require_level(
-    manager: &mut ManagerClient,
-    has_pods: bool,
-    grants: &[v1::GrantInput],
-) -> Result<(), Failure> {
-    if has_pods {
-        manager.require_level(min_level::PODS, "--pods").await?;
-    }
-    if grants.iter().any(|grant| grant.field.is_some()) {
-        manager.require_level(min_level::FIELD_GRANTS, "field=").await?;
-    }
-    if grants.iter().any(|grant| !grant.reads.is_empty()) {
-        manager.require_level(min_level::FIELD_GRANTS, "reads=").await?;
-    }
-    if grants.iter().any(|grant| grant.window() > 0) {
-        manager.require_level(min_level::WINDOWS, "window=").await?;
-    }
-    Ok(())
 }
 
 fn print_warnings(console: &mut Console, changed: &v1::ServiceChanged) {

@@ -3,7 +3,7 @@
 use std::collections::BTreeSet;
 
 use keyhole_domain::{
-    Constraint, DATABASE_ADMIN_LABEL, Labels, NodeFacts, NodeId, OnRotate, UpdateConfig, min_level,
+    Constraint, DATABASE_ADMIN_LABEL, Labels, NodeFacts, NodeId, OnRotate, UpdateConfig,
 };
 use keyhole_proto::v1;
 use keyhole_wire::records::{grant_window, update_config, update_config_record};
@@ -23,16 +23,6 @@ pub(super) fn plan(
     steps: &mut Vec<PlanStep>,
 ) -> Result<(), PlanRefusal> {
     check_wanted(&service)?;
-    // An older manager would ignore the window.
-    if facts.level < min_level::WINDOWS
-        && !facts.is_read_only
-        && service.wanted.files.iter().any(WantedFile::has_window)
-    {
-        return Err(PlanRefusal(format!(
-            "a window needs cluster level {}; see 'keyhole status'",
-            min_level::WINDOWS
-        )));
-    }
     let Some(found) = facts.services.get(&service.name) else {
         if service.stage != ContainerStage::Removed {
             create(&request.owner, service, facts, steps)?;
@@ -136,7 +126,7 @@ fn check_machine(service: &v1::ServiceInfo, facts: &ClusterFacts) -> Result<(), 
         if !from_docker.contains(constraint)
             && let Ok(parsed) = constraint.parse::<Constraint>()
             && parsed.hostname().is_some()
-            && !parsed.admits(&node, facts.level)
+            && !parsed.admits(&node)
         {
             return Err(PlanRefusal(format!(
                 "service {0} gets no secrets on {hostname}, because of its constraint \
@@ -255,15 +245,6 @@ fn merge(
     set_label(spec, OnRotate::LABEL, on_rotate);
     set_label(spec, DATABASE_ADMIN_LABEL, record.database_admin.clone());
 
-    // Below this level, these settings are Docker's alone. The first change after the upgrade
-    // applies them.
-    if facts.level < min_level::ROLLOUTS {
-        record.parallelism = None;
-        record.monitor_millis = None;
-    }
-    if facts.level < min_level::FALLBACKS {
-        record.failure_action = None;
-    }
     let mut update = update_config(spec.update);
     merge_setting(&mut update.failure_action, before.failure_action(), record.failure_action());
     merge_setting(&mut update.parallelism, before.parallelism, record.parallelism);

@@ -14,9 +14,8 @@ struct Keyhole {
 }
 
 impl Keyhole {
-    fn new(level: u32) -> Self {
-        let mut keyhole =
-            Self { facts: ClusterFacts { level, ..ClusterFacts::default() }, warnings: Vec::new() };
+    fn new() -> Self {
+        let mut keyhole = Self { facts: ClusterFacts::default(), warnings: Vec::new() };
         keyhole.on("a");
         keyhole
     }
@@ -201,7 +200,7 @@ fn a_labelled_machine_turns_the_list_into_ids() {
         connected,
         ..Default::default()
     };
-    let mut keyhole = Keyhole::new(5);
+    let mut keyhole = Keyhole::new();
     keyhole.facts.machine.all_nodes = vec![
         node("1", "A", false, true),
         node("2", "a", true, false),
@@ -220,7 +219,7 @@ fn a_labelled_machine_turns_the_list_into_ids() {
 
 #[test]
 fn a_project_is_limited_to_the_machines_that_run_it() {
-    let mut keyhole = Keyhole::new(2);
+    let mut keyhole = Keyhole::new();
     for machine in ["a", "b", "a", "c"] {
         keyhole.on(machine).run(&up(&["pw"]));
     }
@@ -235,7 +234,7 @@ fn a_project_is_limited_to_the_machines_that_run_it() {
 
 #[test]
 fn a_moved_project_forgets_its_removed_machine() {
-    let mut keyhole = Keyhole::new(5);
+    let mut keyhole = Keyhole::new();
     keyhole.run(&up(&["pw"]));
     keyhole.facts.machine.all_nodes.clear();
     keyhole.on("b").run(&up(&["pw"]));
@@ -243,31 +242,29 @@ fn a_moved_project_forgets_its_removed_machine() {
 }
 
 #[test]
-fn the_failure_action_follows_the_project_from_level_5_on() {
+fn the_failure_action_follows_the_project() {
     use v1::FailureAction::{Default, Pause, Rollback};
 
-    let mut keyhole = Keyhole::new(4);
-    for (level, action, sent) in [
-        (4, Some("rollback"), None),
-        (5, Some("rollback"), Some(Rollback)),
-        (5, Some("continue"), Some(Pause)),
-        (5, Some("stop"), Some(Pause)),
-        (5, None, Some(Default)),
+    let mut keyhole = Keyhole::new();
+    for (action, sent) in [
+        (Some("rollback"), Rollback),
+        (Some("continue"), Pause),
+        (Some("stop"), Pause),
+        (None, Default),
     ] {
         let mut request = up(&["pw"]);
         request.services[0].wanted.failure_action = action.map(str::to_owned);
-        keyhole.facts.level = level;
         keyhole.run(&request);
         assert_eq!(
             keyhole.spec().update.and_then(|update| update.failure_action),
-            sent.map(i32::from)
+            Some(sent.into())
         );
     }
 }
 
 #[test]
 fn down_keeps_a_service_that_has_fallen_back() {
-    let mut keyhole = Keyhole::new(5);
+    let mut keyhole = Keyhole::new();
     keyhole.run(&up(&["pw"]));
     keyhole.facts.services.get_mut("shop_web").unwrap().has_fallback = true;
     assert!(keyhole.run(&down()).is_empty());
@@ -276,7 +273,7 @@ fn down_keeps_a_service_that_has_fallen_back() {
 
 #[test]
 fn down_keeps_a_service_during_its_restart() {
-    let mut keyhole = Keyhole::new(5);
+    let mut keyhole = Keyhole::new();
     keyhole.run(&up(&["pw"]));
     keyhole.facts.services.get_mut("shop_web").unwrap().is_restarting = true;
     assert!(keyhole.run(&down()).is_empty());
@@ -285,7 +282,7 @@ fn down_keeps_a_service_during_its_restart() {
 
 #[test]
 fn an_operators_list_of_machines_is_never_extended() {
-    let mut keyhole = Keyhole::new(2);
+    let mut keyhole = Keyhole::new();
     keyhole.run(&up(&["pw"]));
     keyhole.spec().constraints = vec!["node.hostname in a,z".into()];
     plan(&up(&["pw"]), &keyhole.on("b").facts).unwrap_err();
@@ -297,7 +294,7 @@ fn an_operators_list_of_machines_is_never_extended() {
 
 #[test]
 fn an_engine_without_a_node_of_its_name_gets_a_warning_and_no_constraint() {
-    let mut keyhole = Keyhole::new(2);
+    let mut keyhole = Keyhole::new();
     keyhole.facts.machine.node = None;
     keyhole.run(&up(&["pw"]));
     assert!(keyhole.spec().constraints.is_empty());
@@ -310,7 +307,7 @@ fn an_engine_without_a_node_of_its_name_gets_a_warning_and_no_constraint() {
 
 #[test]
 fn a_project_of_0_2_keeps_its_objects_and_modes_until_it_is_down() {
-    let mut keyhole = Keyhole::new(2);
+    let mut keyhole = Keyhole::new();
     keyhole.secret("pw", []);
     keyhole.made_by_0_2("pw");
     for _ in 0..2 {
@@ -331,7 +328,7 @@ fn a_project_of_0_2_keeps_its_objects_and_modes_until_it_is_down() {
 
 #[test]
 fn a_secret_of_another_project_is_never_adopted() {
-    let mut keyhole = Keyhole::new(2);
+    let mut keyhole = Keyhole::new();
     keyhole.secret("pw", project_labels("blog"));
     keyhole.made_by_0_2("pw");
     let steps = keyhole.run(&up(&["pw"]));
@@ -349,7 +346,7 @@ fn a_secret_of_another_project_is_never_adopted() {
 
 #[test]
 fn a_service_of_another_owner_is_refused_before_any_change() {
-    let mut keyhole = Keyhole::new(2);
+    let mut keyhole = Keyhole::new();
     keyhole.run(&up(&["pw"]));
     for owner in [Owner::Project("shop_".into()), Owner::Stack("shop".into()), Owner::Swarm] {
         let refusal = plan(&DockerRequest { owner, ..up(&["new"]) }, &keyhole.facts).unwrap_err();
@@ -359,7 +356,7 @@ fn a_service_of_another_owner_is_refused_before_any_change() {
 
 #[test]
 fn where_tasks_cannot_keep_their_grants_old_files_stay_until_the_containers_are_replaced() {
-    let mut keyhole = Keyhole::new(2);
+    let mut keyhole = Keyhole::new();
     keyhole.facts.machine.shares_tasks = true;
     keyhole.run(&up(&["old"]));
     keyhole.run(&shop(&["new"], ContainerStage::Undecided));
@@ -377,7 +374,7 @@ fn where_tasks_cannot_keep_their_grants_old_files_stay_until_the_containers_are_
 
 #[test]
 fn an_operator_who_may_only_read_never_compares_a_value() {
-    let mut keyhole = Keyhole::new(2);
+    let mut keyhole = Keyhole::new();
     keyhole.run(&up(&["pw"]));
     keyhole.facts.is_read_only = true;
     for trigger in [UpdateTrigger::OneOff, UpdateTrigger::Start] {
@@ -389,7 +386,7 @@ fn an_operator_who_may_only_read_never_compares_a_value() {
 
 #[test]
 fn an_operators_owner_and_mode_outlive_the_secret() {
-    let mut keyhole = Keyhole::new(2);
+    let mut keyhole = Keyhole::new();
     keyhole.run(&up(&["pw"]));
     let grant = &mut keyhole.spec().grants[0];
     grant.uid = 33;
@@ -411,7 +408,7 @@ fn an_operators_owner_and_mode_outlive_the_secret() {
 
 #[test]
 fn a_machine_that_an_operator_has_excluded_is_refused_before_any_change() {
-    let mut keyhole = Keyhole::new(2);
+    let mut keyhole = Keyhole::new();
     keyhole.run(&up(&["pw"]));
     keyhole.spec().constraints.push("node.hostname!=b".into());
     keyhole.run(&up(&["pw"]));

@@ -117,7 +117,6 @@ pub(crate) struct EngineMachine {
 /// The part of the cluster's state that a plan depends on.
 #[derive(Debug, Clone, Default, PartialEq)]
 pub(crate) struct ClusterFacts {
-    pub(crate) level: u32,
     /// Whether the operator may only read.
     pub(crate) is_read_only: bool,
     pub(crate) machine: EngineMachine,

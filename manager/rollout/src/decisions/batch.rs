@@ -2,7 +2,6 @@
 //!
 //! Invariant: a batch completes as a whole, because successors without a stable name are interchangeable.
 
-use keyhole_domain::min_level;
 use keyhole_state::{FindingKind, RolloutProgress, Step, StepState};
 
 use crate::facts::{Facts, ReplicaFacts, StepFacts};
@@ -44,9 +43,8 @@ pub(super) fn advance(facts: &Facts<'_>, progress: &mut RolloutProgress) -> Batc
         if !has_passed {
             batch.obstacles.push(entry.status.clone());
         }
-        let is_stored = has_passed && facts.state.level() >= min_level::STEP_STATES;
         let step =
-            Step { state: is_stored.then_some(StepState::Proven), ..carry_over(facts, entry) };
+            Step { state: has_passed.then_some(StepState::Proven), ..carry_over(facts, entry) };
         batch.steps.push(StepFacts { step, ..entry.clone() });
     }
     if !entries.is_empty() && batch.obstacles.is_empty() {

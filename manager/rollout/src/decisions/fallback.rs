@@ -4,7 +4,7 @@
 
 use std::collections::BTreeSet;
 
-use keyhole_domain::{FailureAction, min_level};
+use keyhole_domain::FailureAction;
 use keyhole_state::{FallbackDecision, Finding, ReplicaRef, RolloutProgress};
 
 use super::attempt;
@@ -14,9 +14,7 @@ use crate::facts::{Facts, StepFacts};
 /// Records whether the latest change works, which rules a fallback out. `is_proven` lasts only while it
 /// has a witness. `has_succeeded` is final, because a command may have reported it.
 pub(super) fn record_proof(facts: &Facts<'_>, phase: &Phase, progress: &mut RolloutProgress) {
-    let is_recorded = facts.state.level() >= min_level::FALLBACKS
-        && facts.service.spec.on_rotate().is_some()
-        && !facts.rollout.change.is_canary;
+    let is_recorded = facts.service.spec.on_rotate().is_some() && !facts.rollout.change.is_canary;
     if is_recorded {
         let replicas = &facts.replicas.all;
         let may_witness_be_silent = progress.is_proven && facts.unreported_tasks > 0;

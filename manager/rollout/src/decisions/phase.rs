@@ -23,8 +23,6 @@ pub enum Phase {
     Unanswered(NodeId),
     /// All updated replicas have been healthy for the monitor period.
     Healthy,
-    /// The cluster or a node is too old to judge a task, for this reason.
-    Unknown(String),
     /// There is no recent change.
     #[default]
     Idle,
@@ -45,7 +43,7 @@ pub(super) fn decide(facts: &Facts<'_>, batch: &Batch, progress: &RolloutProgres
     } else if let Some(refusal) = refused_notification(facts) {
         Phase::Failed(refusal)
     } else {
-        facts.state.rollout_gap(facts.service.id).map_or(Phase::Healthy, Phase::Unknown)
+        Phase::Healthy
     }
 }
 

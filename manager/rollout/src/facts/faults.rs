@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use keyhole_domain::{OnRotate, Timestamp, min_level};
+use keyhole_domain::{OnRotate, Timestamp};
 use keyhole_state::{Finding, FindingKind, Platform, ReplicaRef, RolloutChange};
 
 use super::blame::{
@@ -195,8 +195,7 @@ fn follows_late_open(poll: Poll<'_>, fault: &Fault) -> bool {
     let opened_at = if fault.is_in_place { fault.receipt.at } else { fault.started_at };
     let elapsed = fault.at.min(refused_at).since(opened_at);
     let mut windows = poll.service.live_grants().map(|grant| grant.window);
-    poll.state.level() >= min_level::LATE_OPEN_FAILURES
-        && fault.at.since(refused_at) < LATE_OPEN_PERIOD
+    fault.at.since(refused_at) < LATE_OPEN_PERIOD
         && windows.any(|window| window.is_on() && window.duration() <= elapsed)
 }
 

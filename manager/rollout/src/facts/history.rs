@@ -33,12 +33,13 @@ pub(super) fn update(poll: Poll<'_>, replicas: &Replicas, faults: &[Fault]) -> R
     progress
 }
 
-/// Counts offline nodes, tasks on old nodes, and tasks without files, as on a drained node. Such
-/// a task still needs a restart later.
+/// Counts offline nodes, and tasks without files, as on a drained node. Such a task still needs a
+/// restart later.
 fn skipped(Poll { state, service, observed, .. }: Poll<'_>) -> u32 {
-    let waiting = state.tasks_of_service(service.id).running().filter(|task| {
-        state.admission(task) != TaskAdmission::Admitted || !state.supports_rollouts(task.node)
-    });
+    let waiting = state
+        .tasks_of_service(service.id)
+        .running()
+        .filter(|task| state.admission(task) != TaskAdmission::Admitted);
     (observed.offline.len() + waiting.count()).try_into().unwrap_or(u32::MAX)
 }
 

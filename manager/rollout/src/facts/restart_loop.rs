@@ -60,7 +60,6 @@ fn rounds_without_read(poll: Poll<'_>) -> Vec<Round> {
     // A pod stays a replica while its containers restart.
     let has_not_read = |task: &&Task| {
         task.pod.is_none()
-            && state.supports_rollouts(task.node)
             && observed.has_answered(task.node)
             && observed.exits.iter().all(|exit| exit.id.task != task.id)
     };

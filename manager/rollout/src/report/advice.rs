@@ -26,7 +26,6 @@ impl Report<'_> {
             }
             // Silence is no evidence against the change.
             Phase::Unanswered(_) => return vec!["to find the cause: keyhole status".to_owned()],
-            Phase::Unknown(_) => return vec!["to see what to upgrade: keyhole status".to_owned()],
             Phase::Held(_) | Phase::Healthy | Phase::Idle => return Vec::new(),
         };
         let mut lines = vec![format!("{purpose}: {command}")];

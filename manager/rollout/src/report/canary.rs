@@ -66,7 +66,7 @@ impl CanaryJudge<'_> {
             return Failed("the service of a canary is gone, or outside your scope".to_owned());
         };
         let service = &report.facts.service.name;
-        if let Phase::Failed(_) | Phase::Held(_) | Phase::Unknown(_) = report.assessment.phase {
+        if let Phase::Failed(_) | Phase::Held(_) = report.assessment.phase {
             return Failed(format!("{service}: {}", report.summary().unwrap_or_default()));
         }
         let facts = CanaryFacts::gather(report.poll, secret, version, canary, reports, soak_time);

@@ -28,16 +28,14 @@ fn the_watch_sleeps_until_the_first_run_and_ends_after_it() {
 }
 
 #[test]
-fn a_late_crash_is_reported_from_level_4_on() {
-    for level in [3, 4] {
-        let mut world = World::at_level(level, Platform::Unit, "none");
-        world.rotate(Value::ExitsAfter(100));
-        world.wait(5_000);
-        world.start_late(0);
-        world.wait(5_000);
-        assert_eq!(world.problem(ProblemKind::TasksFailing).is_some(), level == 4);
-        assert_eq!(matches!(world.phase(), Some(Phase::Failed(_))), level == 4);
-    }
+fn a_late_crash_is_reported() {
+    let mut world = World::new(Platform::Unit, "none");
+    world.rotate(Value::ExitsAfter(100));
+    world.wait(5_000);
+    world.start_late(0);
+    world.wait(5_000);
+    assert!(world.problem(ProblemKind::TasksFailing).is_some());
+    assert!(matches!(world.phase(), Some(Phase::Failed(_))));
 }
 
 #[test]

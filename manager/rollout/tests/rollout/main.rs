@@ -53,9 +53,9 @@ proptest! {
         steps in prop::collection::vec((step(), 0..20u64), 1..9),
         is_unit in any::<bool>(),
         has_restart_policy in any::<bool>(),
-        (level, on_rotate) in prop::sample::select(&[(4, "restart"), (4, "reload"), (5, "restart"), (5, "reload")][..]),
+        on_rotate in prop::sample::select(&["restart", "reload"][..]),
     ) {
-        let mut world = World::at_level(level, if is_unit { Platform::Unit } else { Platform::Supervised }, on_rotate);
+        let mut world = World::new(if is_unit { Platform::Unit } else { Platform::Supervised }, on_rotate);
         world.has_restart_policy = has_restart_policy || !is_unit;
         // A reload has no start of two seconds that adds to the monitor period.
         if on_rotate == "reload" {
@@ -241,7 +241,7 @@ fn a_failure_outlasts_the_rollback_until_the_replica_is_healthy_again() {
 
 #[test]
 fn a_crash_loop_that_was_cured_does_not_excuse_the_next_bad_value() {
-    let mut world = World::at_level(4, Platform::Supervised, "reload");
+    let mut world = World::new(Platform::Supervised, "reload");
     world.has_restart_policy = true;
     world.rotate(Value::ExitsAfter(0));
     world.wait(6);
@@ -257,7 +257,7 @@ fn a_crash_loop_that_was_cured_does_not_excuse_the_next_bad_value() {
 
 #[test]
 fn a_crash_that_is_recorded_late_still_finds_its_successor() {
-    let mut world = World::at_level(4, Platform::Supervised, "reload");
+    let mut world = World::new(Platform::Supervised, "reload");
     world.has_restart_policy = true;
     for _ in 0..3 {
         world.stop(2, ExitStatus::Code(1));

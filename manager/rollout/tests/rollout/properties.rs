@@ -35,7 +35,6 @@ enum Event {
 
 #[derive(Debug, Clone)]
 struct Scenario {
-    level: u32,
     platform: Platform,
     on_rotate: &'static str,
     has_restart_policy: bool,
@@ -72,7 +71,6 @@ fn event() -> impl Strategy<Value = Event> {
 
 prop_compose! {
     fn scenario()(
-        level in prop::sample::select(&[4, 5, 5][..]),
         platform in prop::sample::select(&PLATFORMS[..]),
         on_rotate in prop::sample::select(&["restart", "reload"][..]),
         has_restart_policy in any::<bool>(),
@@ -80,7 +78,7 @@ prop_compose! {
         falls_back in any::<bool>(),
         events in prop::collection::vec((event(), prop_oneof![15 => 0..20u64, 1 => 290..700u64]), 1..9),
     ) -> Scenario {
-        Scenario { level, platform, on_rotate, has_restart_policy, has_checks, falls_back, events }
+        Scenario { platform, on_rotate, has_restart_policy, has_checks, falls_back, events }
     }
 }
 
@@ -88,7 +86,7 @@ impl Scenario {
     /// Calls `check` after each second. Ends with good values, and without disturbances. Those values
     /// then have to arrive without a command, where the schedule allows.
     fn play(&self, mut check: impl FnMut(&World)) -> World {
-        let mut world = World::at_level(self.level, self.platform, self.on_rotate);
+        let mut world = World::new(self.platform, self.on_rotate);
         world.has_restart_policy = self.has_restart_policy || self.platform == Platform::Supervised;
         world.has_checks = self.has_checks;
         if self.platform == Platform::Pod {
@@ -314,7 +312,6 @@ fn check_phase(world: &World) {
 #[test]
 fn an_attempt_does_not_make_a_late_change_count_as_working() {
     let scenario = Scenario {
-        level: 5,
         platform: Platform::Container,
         on_rotate: "reload",
         has_restart_policy: false,

@@ -15,8 +15,8 @@ fn finding(world: &World, kind: FindingKind) -> Finding {
 }
 
 /// The machine of the first step has died an hour ago.
-fn late_rollout(level: u32, value: Value) -> World {
-    let mut world = World::at_level(level, Platform::Unit, "restart");
+fn late_rollout(value: Value) -> World {
+    let mut world = World::new(Platform::Unit, "restart");
     world.rotate(value);
     world.wait(3);
     world.cut_power(FIRST);
@@ -25,21 +25,19 @@ fn late_rollout(level: u32, value: Value) -> World {
 }
 
 #[test]
-fn from_level_5_a_step_that_has_passed_stays_so_while_its_node_is_silent() {
-    for (level, orders) in [(4, 2), (5, 3)] {
-        let mut world = World::at_level(level, Platform::Unit, "restart");
-        world.update(|spec| spec.update.parallelism = Some(2));
-        world.rotate(Value::Good);
-        world.wait(5);
-        // The other step of the batch takes longer.
-        world.restart(1);
-        while world.report(|report| report.assessment.healthy) == Some(0) {
-            world.wait(1);
-        }
-        world.cut_power(FIRST);
-        world.wait(60);
-        assert_eq!(world.orders.len(), orders, "level {level}");
+fn a_step_that_has_passed_stays_so_while_its_node_is_silent() {
+    let mut world = World::new(Platform::Unit, "restart");
+    world.update(|spec| spec.update.parallelism = Some(2));
+    world.rotate(Value::Good);
+    world.wait(5);
+    // The other step of the batch takes longer.
+    world.restart(1);
+    while world.report(|report| report.assessment.healthy) == Some(0) {
+        world.wait(1);
     }
+    world.cut_power(FIRST);
+    world.wait(60);
+    assert_eq!(world.orders.len(), 3);
 }
 
 #[test]
@@ -57,16 +55,14 @@ fn every_broken_step_of_a_batch_is_shown_as_failed() {
 
 #[test]
 fn a_dead_machine_makes_a_step_late_until_it_returns() {
-    for level in [4, 5] {
-        let mut world = late_rollout(level, Value::Good);
-        let problem = world.problem(ProblemKind::Restart).unwrap();
-        assert!(problem.text.contains("is late") && problem.text.contains("does not answer"));
-        assert_eq!((problem.command.as_str(), world.orders.len()), ("keyhole node ls", 1));
-        world.reconnect();
-        assert!(matches!(world.phase(), Some(Phase::Waiting(_))));
-        world.wait(30);
-        assert_eq!((world.serving(), world.problems()), (vec![world.current(); 3], vec![]));
-    }
+    let mut world = late_rollout(Value::Good);
+    let problem = world.problem(ProblemKind::Restart).unwrap();
+    assert!(problem.text.contains("is late") && problem.text.contains("does not answer"));
+    assert_eq!((problem.command.as_str(), world.orders.len()), ("keyhole node ls", 1));
+    world.reconnect();
+    assert!(matches!(world.phase(), Some(Phase::Waiting(_))));
+    world.wait(30);
+    assert_eq!((world.serving(), world.problems()), (vec![world.current(); 3], vec![]));
 }
 
 #[test]
@@ -100,7 +96,7 @@ fn force_abandons_a_step_only_once_it_is_late() {
 #[test]
 fn a_pause_of_release_0_5_stays_only_if_something_has_failed() {
     for (kind, orders) in [(FindingKind::Missing, 3), (FindingKind::Crashed, 1)] {
-        let mut world = late_rollout(4, Value::Good);
+        let mut world = late_rollout(Value::Good);
         let rollout = world.rollout().unwrap();
         let mut progress = rollout.progress.clone();
         progress.pause = Some(finding(&world, kind));
@@ -115,17 +111,15 @@ fn a_pause_of_release_0_5_stays_only_if_something_has_failed() {
 
 #[test]
 fn a_pause_ends_when_the_failed_replica_works_with_the_same_value() {
-    for level in [4, 5] {
-        let mut world = World::at_level(level, Platform::Unit, "restart");
-        world.has_restart_policy = true;
-        world.rotate(Value::ExitsAfter(1));
-        world.wait(600);
-        world.set_value(world.current(), Value::Good);
-        world.wait(50);
-        assert!(matches!(world.phase(), Some(Phase::Failed(_))));
-        world.wait(50);
-        assert_eq!((world.serving(), world.problems()), (vec![world.current(); 3], vec![]));
-    }
+    let mut world = World::new(Platform::Unit, "restart");
+    world.has_restart_policy = true;
+    world.rotate(Value::ExitsAfter(1));
+    world.wait(600);
+    world.set_value(world.current(), Value::Good);
+    world.wait(50);
+    assert!(matches!(world.phase(), Some(Phase::Failed(_))));
+    world.wait(50);
+    assert_eq!((world.serving(), world.problems()), (vec![world.current(); 3], vec![]));
 }
 
 #[test]

@@ -62,7 +62,7 @@ async fn apply_values(
             "an origin must have at most 255 printable ASCII characters and no spaces",
         ));
     }
-    let empty = EmptyValue::policy(manager, by, request.allow_empty);
+    let empty = EmptyValue::policy(request.allow_empty);
     validate_values(manager, by, &request.items, empty)?;
     if request.trial.is_some() && (request.template || origin.is_some()) {
         return Err(invalid(
@@ -283,9 +283,7 @@ impl ApplyRun<'_> {
                 self.imports.insert(id, secret.next);
             }
         }
-        changes
-            .commands
-            .extend(manager.view(by, |state| secret.update_commands(state, new_expiry)));
+        changes.commands.extend(secret.update_commands(new_expiry));
         reply.secret = Some(v1::SecretChanged {
             id: id.to_string(),
             name: secret.name.to_string(),

@@ -1,7 +1,7 @@
 //! Shows the cluster's status, changes its settings, and replaces its value key, root CA and join
 //! tokens.
 
-use keyhole_domain::{JoinTerms, NEWEST_LEVEL, min_level};
+use keyhole_domain::{JoinTerms, NEWEST_LEVEL};
 use keyhole_proto::v1;
 use keyhole_state::{ClusterChange, Command, Rejection, State, TokenRole, UnconstrainedPolicy};
 use tonic::Status;
@@ -180,9 +180,7 @@ pub(super) async fn join_token(
     };
     let expiry = token_expiry(request.seconds)?;
     let terms = requested_terms(role, &request)?;
-    let is_lasting = role == TokenRole::Manager
-        && expiry.is_none()
-        && manager.view(by, State::level) >= min_level::LASTING_TOKENS;
+    let is_lasting = role == TokenRole::Manager && expiry.is_none();
     let show = if terms.is_empty() {
         Command::ShowToken { role, is_lasting }
     } else {

@@ -5,7 +5,7 @@
 use std::collections::BTreeSet;
 use std::ops::Bound;
 
-use keyhole_domain::{NodeId, min_level};
+use keyhole_domain::NodeId;
 use keyhole_proto::v1;
 use keyhole_state::plan::file_loss::FileLoss;
 use keyhole_state::plan::labels::edit_labels;
@@ -127,10 +127,9 @@ pub(super) async fn remove(
     }
     // A node reports a task's reads before its exit, so a node with tasks may have unreported reads.
     let has_tasks = manager.view(by, |state| state.tasks_of_node(id).running().next().is_some());
-    let is_forced = request.force && manager.view(by, State::level) >= min_level::FORCED_REMOVAL;
     let is_in_kubernetes = manager
         .view(by, |state| state.nodes().get(&id).is_some_and(|node| !node.machine.is_empty()));
-    manager.propose(by, Command::RemoveNode { id, is_forced }).await?;
+    manager.propose(by, Command::RemoveNode { id, is_forced: request.force }).await?;
     if has_tasks && !is_connected {
         manager.audit.record_lost_reads(id);
     }

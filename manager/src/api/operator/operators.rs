@@ -3,7 +3,7 @@
 //! Invariant: a certificate is issued only for an operator in the replicated state. Only the public
 //! key comes from the request.
 
-use keyhole_domain::{NodeId, OperatorName, min_level};
+use keyhole_domain::{NodeId, OperatorName};
 use keyhole_proto::v1;
 use keyhole_state::login::PERSON_SESSION;
 use keyhole_state::{Cluster, Command, Operator, Rejection, Scope, State};
@@ -142,8 +142,7 @@ pub(super) async fn renew(
     let caller_ca = manager.view_cluster(by, |_, cluster| {
         Ok(ca_number_for_authority(cluster, by.subject().authority()))
     })?;
-    let keeps_former_ca = request.is_lasting.is_some()
-        && manager.view(by, State::level) >= min_level::OPERATOR_COPIES;
+    let keeps_former_ca = request.is_lasting.is_some();
     manager
         .propose(
             by,

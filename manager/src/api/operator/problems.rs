@@ -3,7 +3,7 @@
 use std::collections::BTreeSet;
 
 use crate::level::poll_raise;
-use keyhole_domain::{NodeId, SecretId, Timestamp, ValueKey, Version, min_level};
+use keyhole_domain::{NodeId, PREVIOUS_LEVEL, SecretId, Timestamp, ValueKey, Version};
 use keyhole_evidence::{HolderCheck, revoked_secrets};
 use keyhole_proto::v1;
 use keyhole_state::plan::level::PendingRaise;
@@ -188,9 +188,7 @@ fn classify_answer(
 ) -> NodePollResult {
     let session = sessions.view(node);
     match answers.get(node) {
-        _ if session.connected && session.peer.level < min_level::ROLLOUTS => {
-            NodePollResult::TooOld
-        }
+        _ if session.connected && session.peer.level < PREVIOUS_LEVEL => NodePollResult::TooOld,
         Some(answer) if answer.lost.is_some_and(|lost| lost.is_recent) => {
             NodePollResult::LostRecords
         }

@@ -5,13 +5,13 @@
 
 use std::fmt::Display;
 
-use keyhole_domain::{MAX_RESULTS_BYTES, Placeholder, SecretId, ValueKey, Version, min_level};
+use keyhole_domain::{MAX_RESULTS_BYTES, Placeholder, SecretId, ValueKey, Version};
 use keyhole_proto::v1;
 use keyhole_render::TemplateRenderError;
 use keyhole_state::plan::results::{
     PendingResult, RenderBudget, StoredTemplate, affected_templates,
 };
-use keyhole_state::{Rejection, RenderedResult, RotateItem, State};
+use keyhole_state::{Rejection, RenderedResult, RotateItem};
 use tonic::Status;
 
 use super::replies::WriteReport;
@@ -188,7 +188,7 @@ fn render_all(
         if value.is_empty() && !current.is_empty() && empty == EmptyValue::Refused {
             refuse_empty_field(&pending)?;
         }
-        if current == value && manager.view(by, State::level) >= min_level::UNCHANGED_RESULTS {
+        if current == value {
             results.push(RenderedResult::Unchanged(pending.key));
             continue;
         }

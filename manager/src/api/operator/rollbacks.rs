@@ -11,7 +11,7 @@ use keyhole_state::{Command, Outcome, Rejection, State};
 use tonic::Status;
 
 use super::preview::ask_or_warn;
-use super::replies::{secret_changed, secrets_changed};
+use super::replies::secret_changed;
 use super::secrets::find;
 use super::write::{
     CheckedVersions, NewVersions, WriteOptions, WritePlan, Writer, Written, mismatch_policy, write,
@@ -72,7 +72,6 @@ async fn roll_back(
     requested: &[(SecretId, Option<Version>)],
     options: WriteOptions<'_>,
 ) -> Reply<Vec<v1::SecretChanged>> {
-    let mut targets = Vec::new();
     let mut plan = |versions: &mut NewVersions<'_>, _: &Written| {
         let plan = manager
             .view(by, |state| RollbackPlan::new(state, requested))
@@ -98,21 +97,10 @@ async fn roll_back(
             versions.warn(id, [text]);
         }
         let CheckedVersions { results, mismatches, findings } = versions.finish()?;
-        let command = plan.command(manager.view(by, State::level), results, mismatches);
-        targets = plan.targets;
-        Ok(WritePlan::single(command, findings))
+        let command = plan.command(results, mismatches);
+        Ok(WritePlan::single(Some(command), findings))
     };
-    let written = write(manager, by, options, &mut plan).await?;
-    if written.secrets.is_empty() {
-        return secrets_changed(manager, by, &unchanged(manager, by, &targets));
-    }
-    Ok(written.secrets)
-}
-
-/// The outcome to report if these versions are already current.
-fn unchanged(manager: &Manager, by: &By, current: &[ValueKey]) -> AppliedCommand {
-    let outcome = Outcome::Secrets(current.iter().map(|key| (key.secret, key.version)).collect());
-    AppliedCommand { revision: manager.view(by, State::revision), outcome }
+    Ok(write(manager, by, options, &mut plan).await?.secrets)
 }
 
 fn exposure_warnings(state: &State, id: SecretId, version: Version) -> Vec<String> {
@@ -168,7 +156,8 @@ async fn end_canary(
             Err(CommandRefusal::Rejected(Rejection::NotCanaryVersion { current, .. }))
                 if has_passed == (current == version) =>
             {
-                unchanged(manager, by, &[ValueKey { secret: id, version: current }])
+                let outcome = Outcome::Secrets(vec![(id, current)]);
+                AppliedCommand { revision: manager.view(by, State::revision), outcome }
             }
             applied => applied?,
         };

@@ -119,14 +119,11 @@ fn rollout_or_idle(state: &State, service: ServiceId) -> Option<Rollout> {
         return Some(rollout.clone());
     }
     let running = state.tasks_of_service(service).running();
-    let is_cheap = running.count() <= MAX_IDLE_TASKS || !state.runs_rollouts();
+    let is_cheap = running.count() <= MAX_IDLE_TASKS;
     is_cheap.then(|| Rollout::idle(service))
 }
 
 fn affected_services(state: &State, carriers: &BTreeSet<SecretId>) -> Vec<ServiceId> {
-    if !state.runs_rollouts() {
-        return carriers.iter().flat_map(|id| state.users_of(*id)).map(|user| user.id).collect();
-    }
     let affected =
         state.rollouts().values().filter(|rollout| !rollout.secrets.is_disjoint(carriers));
     let fallen_back = state
@@ -138,17 +135,12 @@ fn affected_services(state: &State, carriers: &BTreeSet<SecretId>) -> Vec<Servic
     BTreeSet::from_iter(services).into_iter().collect()
 }
 
-/// Whether tasks are to be restarted for this secret or its results, or an `--on-rotate` is suspended.
-/// The command then asks for warnings.
+/// Whether tasks are to be restarted for this secret or its results. The command then asks for
+/// warnings.
 pub(super) fn causes_restarts(state: &State, secret: SecretId) -> bool {
     let mut services =
         state.secret_and_results(secret).flat_map(|carrier| state.users_of(carrier.id));
-    if state.runs_rollouts() {
-        services
-            .any(|service| service.spec.restarts() && state.rollouts().contains_key(&service.id))
-    } else {
-        services.any(|service| service.spec.on_rotate().is_some())
-    }
+    services.any(|service| service.spec.restarts() && state.rollouts().contains_key(&service.id))
 }
 
 /// How far the services are with a new version of a secret. A later variant outweighs an earlier one.
@@ -208,7 +200,7 @@ fn info(scoped: ScopedState<'_>, observed: &ObservedRollout) -> Option<v1::Rollo
         _ if report.awaits_leader() => (rollout_info::Phase::Waiting, None),
         Phase::Healthy => (rollout_info::Phase::Healthy, None),
         Phase::Waiting(_) | Phase::Unanswered(_) => (rollout_info::Phase::Waiting, None),
-        Phase::Late(_) | Phase::Unknown(_) => (rollout_info::Phase::Unknown, None),
+        Phase::Late(_) => (rollout_info::Phase::Unknown, None),
         Phase::Failed(_) => (rollout_info::Phase::Failed, None),
         Phase::Held(mismatch) => {
             (rollout_info::Phase::Held, mismatch.changed_half().and_then(|id| scoped.secret(id)))
@@ -273,7 +265,7 @@ fn info_with_replicas(
         });
     }
     for task in state.tasks_of_service(service.id).running() {
-        if !state.supports_rollouts(task.node) || !observation.has_answered(task.node) {
+        if !observation.has_answered(task.node) {
             info.unreported_tasks += 1;
         }
     }

@@ -6,14 +6,14 @@
 use std::collections::BTreeSet;
 use std::time::Duration;
 
-use keyhole_domain::{SecretId, SecretName, ValueKey, Version, min_level};
+use keyhole_domain::{SecretId, SecretName, ValueKey, Version};
 use keyhole_proto::v1;
 use keyhole_proto::v1::rotate_at_source_request::{Begin, Deliver, End, Ended, Step};
 use keyhole_state::plan::key_pairs::MismatchPolicy;
 use keyhole_state::plan::rotator_run::{format_run, parse_run};
 use keyhole_state::{
     Command, Credential, CredentialStatus, LookupIntent, RotateItem, Rotation, ScopedState, Secret,
-    SourceStep, State,
+    SourceStep,
 };
 use keyhole_wire::seal::InputPurpose;
 use tonic::Status;
@@ -95,7 +95,7 @@ fn info(scoped: ScopedState<'_>, rotation: &Rotation) -> v1::RotationInfo {
         size: secret
             .and_then(|secret| secret.versions.get(secret.current))
             .map_or(0, |version| version.value.size()),
-        needs_proof: scoped.state.needs_proof(rotation),
+        needs_proof: !rotation.is_proven(),
         credentials: credentials.collect(),
         run: format_run(scoped.state, rotation.run),
     }
@@ -223,10 +223,6 @@ async fn revoke(
     id: SecretId,
     End { version, now: is_immediate, only_ask, unused, ignores_health }: End,
 ) -> Reply<v1::RotateAtSourceReply> {
-    if !is_immediate && !manager.view(by, State::runs_rollouts) {
-        let needed_by = "the health of services is unknown below cluster level 4".to_owned();
-        return Ok(v1::RotateAtSourceReply { needed_by, ..Default::default() });
-    }
     if only_ask && (version == 0 || ignores_health) {
         return Ok(usage(manager, by, id, Version::new(version)).await);
     }
@@ -294,10 +290,7 @@ async fn deliver(
         let RotateItem { value, .. } =
             versions.add(name.as_str(), ValueKey { secret: id, version }, value)?;
 
-        let CheckedVersions { results, mut mismatches, findings } = versions.finish()?;
-        if manager.view(by, State::level) < min_level::ROTATOR_MISMATCHES {
-            mismatches.clear();
-        }
+        let CheckedVersions { results, mismatches, findings } = versions.finish()?;
         let credential = delivery.credential.clone();
         let step = SourceStep::Deliver { run, credential, version, value, results, mismatches };
         Ok(WritePlan::single(Some(Command::RotateAtSource { id, step }), findings))

@@ -6,7 +6,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::{Duration, Instant};
 
-use keyhole_domain::{SecretId, SecretName, ValueKey, min_level};
+use keyhole_domain::{SecretId, SecretName, ValueKey};
 use keyhole_evidence::Change;
 use keyhole_proto::v1;
 use keyhole_state::plan::labels::edit_labels;
@@ -58,7 +58,7 @@ pub(super) async fn create(
     let name: SecretName = request.name.parse().map_err(invalid)?;
     let labels = labels::parse(request.labels)?;
     let options = WriteOptions {
-        empty: EmptyValue::policy(manager, by, request.allow_empty),
+        empty: EmptyValue::policy(request.allow_empty),
         expires_at: requested_expiry(request.expires_at),
         writer: Writer::operator(request.ask),
         ..WriteOptions::default()
@@ -82,7 +82,7 @@ pub(super) async fn rotate(
         return Err(invalid("specify at least one secret to rotate"));
     }
     let options = WriteOptions {
-        empty: EmptyValue::policy(manager, by, request.allow_empty),
+        empty: EmptyValue::policy(request.allow_empty),
         mismatch: mismatch_policy(request.force),
         expires_at: requested_expiry(request.expires_at),
         writer: Writer::operator(request.ask),
@@ -116,10 +116,6 @@ pub(super) async fn forbid_fallback(
     mut secrets: Vec<&mut v1::SecretChanged>,
     includes_current: bool,
 ) -> Reply<()> {
-    // Nothing falls back at a lower level, and a leak is no time for a refusal.
-    if manager.view(by, State::level) < min_level::FALLBACKS {
-        return Ok(());
-    }
     let ids: Vec<SecretId> = secrets.iter().filter_map(|secret| secret.id.parse().ok()).collect();
     let change = Change::Secrets(ids.iter().copied().collect());
     let fallbacks = || manager.read_scoped(by, |scoped| change.describe_fallbacks(scoped));

@@ -13,7 +13,7 @@ use keyhole_state::plan::service_spec::{GrantArgs, ServiceArgs, UpdateArgs, chec
 use keyhole_state::plan::service_warnings::constraint_warnings;
 use keyhole_state::{
     Command, Grant, LookupIntent, Rollout, ScopedState, Service, ServiceRequest, ServiceSpec,
-    State, TaskAdmission,
+    TaskAdmission,
 };
 use keyhole_wire::records::{update_config, update_config_record};
 use tonic::Status;
@@ -35,9 +35,7 @@ pub(super) async fn create(
     request: v1::CreateServiceRequest,
 ) -> Reply<v1::ServiceChanged> {
     let name: ServiceName = request.name.parse().map_err(invalid)?;
-    let spec = service_args(&request)
-        .spec_without_grants(manager.view(by, State::level))
-        .map_err(to_status)?;
+    let spec = service_args(&request).spec_without_grants().map_err(to_status)?;
     let id = ServiceId::from_entropy(entropy()?);
     let create = async |inputs: Vec<v1::GrantInput>| {
         let grants: Result<_, PlanError> = manager.read_scoped(by, |scoped| {
@@ -59,7 +57,7 @@ pub(super) async fn update(
     by: &Authorized<act::UpdateService>,
     request: v1::UpdateServiceRequest,
 ) -> Reply<v1::ServiceChanged> {
-    check_on_rotate(&request.label_add, manager.view(by, State::level)).map_err(to_status)?;
+    check_on_rotate(&request.label_add).map_err(to_status)?;
     let update = async |secret_add: Vec<v1::GrantInput>| {
         let args = update_args(&request, &secret_add);
         let plan = || {

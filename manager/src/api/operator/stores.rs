@@ -5,7 +5,7 @@ mod write;
 
 use std::collections::BTreeMap;
 
-use keyhole_domain::{SectionName, min_level};
+use keyhole_domain::SectionName;
 use keyhole_proto::v1;
 use keyhole_proto::v1::follow_store_request::Step;
 use keyhole_state::{Rejection, State};
@@ -29,12 +29,6 @@ pub(super) async fn sync_step(
     by: &By,
     request: v1::FollowStoreRequest,
 ) -> Reply<v1::FollowStoreReply> {
-    if manager.view(by, State::level) < min_level::BATCHED_SYNCS {
-        return Err(rejected(&Rejection::NeedsLevel {
-            what: "a sync from an external store".to_owned(),
-            level: min_level::BATCHED_SYNCS,
-        }));
-    }
     let mut reply = v1::FollowStoreReply::default();
     match request.step.ok_or_else(|| invalid("the step is missing"))? {
         Step::Known(section) => {

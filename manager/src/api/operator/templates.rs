@@ -5,13 +5,11 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use keyhole_audit::SecretVersionRef;
-use keyhole_domain::{Labels, Revision, SecretId, SecretName, ValueKey, Version, min_level};
+use keyhole_domain::{Labels, Revision, SecretId, SecretName, ValueKey, Version};
 use keyhole_proto::v1;
 use keyhole_state::plan::labels::edit_labels;
 use keyhole_state::plan::results::{PendingResult, TemplateInput};
-use keyhole_state::{
-    Command, LookupIntent, NewTemplate, Rejection, ScopedState, Secret, State, Template,
-};
+use keyhole_state::{Command, LookupIntent, NewTemplate, ScopedState, Secret, Template};
 use keyhole_wire::seal::InputPurpose;
 use tonic::Status;
 
@@ -22,7 +20,7 @@ use crate::authz::{Authorized, AuthorizedOperator, act};
 use crate::codec::revision_out;
 use crate::manager::{Manager, entropy};
 use crate::seal::{OpaqueTemplate, OpaqueValue};
-use crate::status::{internal, invalid, rejected};
+use crate::status::{internal, invalid};
 use crate::values::{
     EmptyValue, input_opener, open_sent, open_stored, run_blocking, seal_for_log, sealing_key,
 };
@@ -186,13 +184,6 @@ pub(super) fn new_template(
     };
     let template =
         text.as_template().map_err(|error| invalid(format!("template {name}, {error}")))?;
-    if template.needs_level_3() && manager.view(by, State::level) < min_level::EXTENDED_FUNCTIONS {
-        let what = "a template with base64decode, properties or env".to_owned();
-        return Err(rejected(&Rejection::NeedsLevel {
-            what,
-            level: min_level::EXTENDED_FUNCTIONS,
-        }));
-    }
 
     let key = sealing_key(manager, by)?;
     let pending = PendingResult { key: value_key, name: Some(name.to_string()), inputs, field };

@@ -9,7 +9,7 @@
 mod new_versions;
 
 use futures::future::join_all;
-use keyhole_domain::{SecretId, Timestamp, ValueKey, Version};
+use keyhole_domain::{Timestamp, ValueKey};
 use keyhole_proto::v1;
 use keyhole_state::plan::key_pairs::MismatchPolicy;
 use keyhole_state::plan::write::{canary_warnings, lost_race, planned_versions};
@@ -22,7 +22,7 @@ pub(super) use new_versions::{CheckedVersions, NewVersions};
 
 use super::canaries;
 use super::replies::{WriteReport, secrets_changed};
-use crate::authz::{Authorized, AuthorizedCaller, AuthorizedOperator};
+use crate::authz::AuthorizedOperator;
 use crate::manager::{AppliedCommand, CommandRefusal, MAX_PROPOSE_ATTEMPTS, Manager};
 use crate::status::internal;
 use crate::values::EmptyValue;
@@ -155,7 +155,7 @@ impl Writing<'_> {
         let Self { manager, by, options, .. } = *self;
         let WritePlan { independent, last, findings } =
             planner(&mut NewVersions::new(manager, by, options)?, &self.written)?;
-        let Findings { report, expired, late_expiries } = findings;
+        let Findings { report, expired } = findings;
         self.written.report = report;
 
         let count = independent.len();
@@ -185,11 +185,6 @@ impl Writing<'_> {
         if let Some(command) = last {
             let applied = manager.propose(by, command).await;
             let applied = applied.map_err(|refusal| AttemptError::refused(refusal, false))?;
-            let problems =
-                join_all(late_expiries.iter().map(|late| self.label_expiry(*late))).await;
-            for (id, text) in problems.into_iter().flatten() {
-                self.written.report.warn(id, text);
-            }
             self.record(&applied, true)?;
         }
         Ok(())
@@ -251,36 +246,6 @@ impl Writing<'_> {
         }
         Ok(())
     }
-
-    /// Below cluster level 4, a second command has to store a date. The version exists by then, so a
-    /// failure yields only a warning.
-    async fn label_expiry(&self, (key, at): (ValueKey, Timestamp)) -> Option<(SecretId, String)> {
-        let manager = self.manager;
-        let ValueKey { secret: id, version } = key;
-        let by_manager = Authorized::for_own_work(manager.own.member);
-        let by: &AuthorizedCaller =
-            if self.options.writer == Writer::Rotator { &by_manager } else { self.by };
-        let build = || manager.view(by, |state| expiry_command(state, id, version, at));
-        let status = manager.propose_from_state(by, build).await.err()?;
-        let text = format!(
-            "the expiry date of version {version} was not stored, so nothing will warn before it \
-             expires; cluster level 4 prevents this. The cause: {}",
-            status.message()
-        );
-        tracing::warn!(secret = %id, "{text}");
-        Some((id, text))
-    }
-}
-
-fn expiry_command(
-    state: &State,
-    id: SecretId,
-    version: Version,
-    at: Timestamp,
-) -> Reply<((), Command)> {
-    let secret = state.secrets().get(&id).ok_or_else(|| Status::not_found("it was removed"))?;
-    let labels = secret.labels_with_expiry(&secret.labels, version, at);
-    Ok(((), Command::SetSecretLabels { id, expected: secret.index, labels }))
 }
 
 impl Written {

@@ -4,11 +4,11 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use keyhole_domain::{SecretId, ServiceId, ValueKey, Version, min_level};
+use keyhole_domain::{SecretId, ServiceId, ValueKey, Version};
 
 use super::{WorkingVersion, WorkingVersions};
 use crate::apply::CommandEffects;
-use crate::{Command, RowKey, Service, State};
+use crate::{Command, RowKey, Service, State, min_level};
 
 impl State {
     /// The secrets in a service's unpinned files that contain one of these secrets.

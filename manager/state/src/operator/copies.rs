@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use keyhole_domain::{NodeId, Timestamp, min_level};
+use keyhole_domain::{NodeId, Timestamp};
 
 use super::{Operator, Role, not_found};
 use crate::apply::CommandEffects;
@@ -55,11 +55,7 @@ impl State {
             !recorded.is_as_old_as(&presented) || (is_due && presented.is_as_old_as(&recorded))
         });
         // `rotator check` renews the file that a running rotator has already read.
-        self.level >= min_level::OPERATOR_COPIES
-            && operator.role != Role::Rotator
-            && is_superseded
-            && !may_be_same_file
-            && is_news
+        operator.role != Role::Rotator && is_superseded && !may_be_same_file && is_news
     }
 
     /// Whether the operator, or a copy that is still in use, has yet to get the current root CA.

@@ -8,12 +8,12 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use keyhole_domain::{
-    ImportedVersions, Labels, Revision, SecretId, SecretName, Timestamp, Version, min_level,
+    ImportedVersions, Labels, Revision, SecretId, SecretName, Timestamp, Version,
 };
 
 use super::PlanError;
 use super::labels::edit_labels;
-use crate::{Command, LookupIntent, Rejection, ScopedState, State};
+use crate::{Command, LookupIntent, Rejection, ScopedState};
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum ApplyAction {
@@ -135,20 +135,12 @@ impl ExistingSecret {
     }
 
     /// The commands that add the missing labels, and that give the current version a new date.
-    pub fn update_commands(&self, state: &State, expires_at: Option<Timestamp>) -> Vec<Command> {
+    pub fn update_commands(&self, expires_at: Option<Timestamp>) -> Vec<Command> {
         let Self { id, current: version, .. } = *self;
-        let mut labels = self.new_labels.clone();
-        let mut set_expiry = None;
-        if let Some(at) = expires_at {
-            if state.level() >= min_level::EXPIRY_FIELDS {
-                set_expiry = Some(Command::SetExpiry { id, version, at });
-            } else if let Some(secret) = state.secrets().get(&id) {
-                let others = labels.as_ref().unwrap_or(&secret.labels);
-                labels = Some(secret.labels_with_expiry(others, version, at));
-            }
-        }
         let expected = self.revision.index;
-        let set_labels = labels.map(|labels| Command::SetSecretLabels { id, expected, labels });
+        let set_labels =
+            self.new_labels.clone().map(|labels| Command::SetSecretLabels { id, expected, labels });
+        let set_expiry = expires_at.map(|at| Command::SetExpiry { id, version, at });
         set_labels.into_iter().chain(set_expiry).collect()
     }
 

@@ -2,9 +2,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use keyhole_domain::{
-    NodeId, ReadPattern, SHORT_ID_LEN, SecretId, ServiceName, TaskId, ValueKey, min_level,
-};
+use keyhole_domain::{NodeId, ReadPattern, SHORT_ID_LEN, SecretId, ServiceName, TaskId, ValueKey};
 
 use super::PlanError;
 use crate::{CanaryTask, Mismatch, ScopedState, State, Task};
@@ -64,7 +62,7 @@ pub fn candidates(
         let candidates = services
             .entry(service.id)
             .or_insert_with(|| Candidates { service: service.name.clone(), tasks: Vec::new() });
-        if scoped.state.supports_rollouts(task.node) && candidates.tasks.len() < MAX_CANDIDATES {
+        if candidates.tasks.len() < MAX_CANDIDATES {
             candidates.tasks.push((task.id, task.node));
         }
     }
@@ -162,8 +160,7 @@ pub fn abandoned_warning(scoped: ScopedState<'_>, canary: ValueKey) -> Option<St
     let secret = scoped.state.secrets().get(&id)?;
     let is_running =
         secret.canary.as_ref().is_some_and(|canary_version| canary_version.version == version);
-    let has_failed = scoped.state.level() >= min_level::ABANDONED_CANARIES
-        && secret.versions.get(version)?.has_failed;
+    let has_failed = secret.versions.get(version)?.has_failed;
     if is_running || has_failed || secret.current == version {
         return None;
     }
@@ -190,12 +187,11 @@ mod tests {
     use crate::plan::testing::{TestCluster, grant, scope, version};
 
     #[test]
-    fn a_live_reader_on_a_recent_node_is_chosen() {
+    fn a_live_reader_is_chosen() {
         let (mut cluster, [db]) = TestCluster::with_secrets(["db"]);
         let web = cluster.create_service("web", &[grant("db")]);
-        cluster.apply(Command::RaiseLevel { level: 4, members: [1].into() });
         assert!(candidates(cluster.unscoped(), &[db].into()).is_err());
-        let [_, first, second] = [2, 3, 4].map(|level| cluster.start_task(web, level));
+        let [first, second] = [6, 7].map(|level| cluster.start_task(web, level));
         let services = candidates(cluster.unscoped(), &[db].into()).unwrap();
         assert_eq!(services[0].tasks.len(), 2);
         for reader in [first, second] {

@@ -6,7 +6,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use keyhole_domain::{SecretId, ValueKey, Version, min_level};
+use keyhole_domain::{SecretId, ValueKey, Version};
 
 use super::PlanError;
 use crate::{Mismatch, ScopedState, State};
@@ -246,8 +246,7 @@ impl KeyPairs {
             && self
                 .after
                 .get(&certificate)
-                .is_some_and(|new| !new.may_have_certificate() && new.from_private_key.is_none())
-            && scoped.state.level() >= min_level::MISMATCHES;
+                .is_some_and(|new| !new.may_have_certificate() && new.from_private_key.is_none());
         let refusal = if replaces_both {
             format!(
                 "{} would no longer match, so nothing was changed; check the files, or add --force",
@@ -264,11 +263,8 @@ impl KeyPairs {
         Err(PlanError::FailedPrecondition(refusal))
     }
 
-    /// A pair that is already recorded keeps its last matching versions. `None` below cluster level 3.
+    /// A pair that is already recorded keeps its last matching versions.
     fn record(&self, state: &State, pair: [SecretId; 2], is_forced: bool) -> Option<Mismatch> {
-        if state.level() < min_level::MISMATCHES {
-            return None;
-        }
         let [certificate, key] = pair.map(|secret| {
             Some(ValueKey { secret, version: state.secrets().get(&secret)?.current })
         });

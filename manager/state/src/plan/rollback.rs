@@ -2,7 +2,7 @@
 //!
 //! Invariant: a request with explicit versions is idempotent.
 
-use keyhole_domain::{SecretId, ValueKey, Version, min_level};
+use keyhole_domain::{SecretId, ValueKey, Version};
 
 use crate::{
     Command, Mismatch, Rejection, RenderedResult, RotateItem, ScopedState, SealedValue, Secret,
@@ -44,14 +44,7 @@ impl RollbackPlan {
         Ok(Self { targets, items, has_explicit_version })
     }
 
-    /// Returns the command to propose, or `None` if the targets are already current and nothing
-    /// must be proposed.
-    pub fn command(
-        &self,
-        level: u32,
-        results: Vec<RenderedResult>,
-        mismatches: Vec<Mismatch>,
-    ) -> Option<Command> {
+    pub fn command(&self, results: Vec<RenderedResult>, mismatches: Vec<Mismatch>) -> Command {
         let depends_on_target = self.has_explicit_version
             || self.items.is_empty()
             || !results.is_empty()
@@ -59,18 +52,9 @@ impl RollbackPlan {
         match self.targets[..] {
             // The state machine chooses the version, because a rotation may overtake this command.
             [ValueKey { secret: id, .. }] if !depends_on_target => {
-                Some(Command::RollbackSecret { id, to: None, results })
+                Command::RollbackSecret { id, to: None, results }
             }
-            // `RollbackSecret` would render the results again, and their programs would be notified.
-            [_] if level < min_level::BATCH_ROLLBACKS && self.items.is_empty() => None,
-            [ValueKey { secret: id, version }] if level < min_level::BATCH_ROLLBACKS => {
-                Some(Command::RollbackSecret { id, to: Some(version), results })
-            }
-            _ => Some(Command::RollbackSecrets {
-                targets: self.targets.clone(),
-                results,
-                mismatches,
-            }),
+            _ => Command::RollbackSecrets { targets: self.targets.clone(), results, mismatches },
         }
     }
 }
@@ -123,22 +107,17 @@ mod tests {
     use crate::plan::testing::{TestCluster, grant, version};
 
     #[test]
-    fn the_command_depends_on_the_target_and_the_cluster_level() {
+    fn the_command_names_the_version_if_anything_depends_on_it() {
         let (mut cluster, [id]) = TestCluster::with_secrets(["db"]);
         cluster.rotate(id);
-        let command = |to: Option<u64>, level, results| {
+        let command = |to: Option<u64>, results| {
             let plan = RollbackPlan::new(&cluster.state, &[(id, to.map(version))]).unwrap();
-            plan.command(level, results, Vec::new())
+            plan.command(results, Vec::new())
         };
-        assert!(matches!(command(None, 3, vec![]), Some(Command::RollbackSecret { to: None, .. })));
-        assert!(matches!(
-            command(Some(1), 2, vec![]),
-            Some(Command::RollbackSecret { to: Some(_), .. })
-        ));
-        assert!(matches!(command(Some(1), 3, vec![]), Some(Command::RollbackSecrets { .. })));
-        assert_eq!(command(Some(2), 2, vec![]), None);
+        assert!(matches!(command(None, vec![]), Command::RollbackSecret { to: None, .. }));
+        assert!(matches!(command(Some(1), vec![]), Command::RollbackSecrets { .. }));
         let results = vec![RenderedResult::Changed(cluster.next_version(id))];
-        assert!(matches!(command(None, 3, results), Some(Command::RollbackSecrets { .. })));
+        assert!(matches!(command(None, results), Command::RollbackSecrets { .. }));
     }
 
     #[test]

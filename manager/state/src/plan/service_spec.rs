@@ -8,7 +8,7 @@ use std::str::FromStr;
 
 use keyhole_domain::{
     FileMode, GrantId, Labels, MAX_CONSTRAINTS, OnRotate, ReadPattern, SecretId, Target,
-    UpdateConfig, Version, Window, min_level, redact_secret_name,
+    UpdateConfig, Version, Window, redact_secret_name,
 };
 
 use super::PlanError;
@@ -86,8 +86,8 @@ pub struct ServiceArgs<'a> {
 
 impl ServiceArgs<'_> {
     /// Validates everything but the grants, whose fields may have to be created first.
-    pub fn spec_without_grants(&self, level: u32) -> Result<ServiceRequest, PlanError> {
-        check_on_rotate(&self.labels, level)?;
+    pub fn spec_without_grants(&self) -> Result<ServiceRequest, PlanError> {
+        check_on_rotate(&self.labels)?;
         let constraints =
             self.constraints.iter().map(|text| text.parse().map_err(PlanError::invalid));
         Ok(ServiceRequest {
@@ -297,15 +297,9 @@ fn append_unique<T: FromStr<Err: Display> + PartialEq>(
 
 /// Validates the label of `--on-rotate`. Nodes would ignore an invalid value, and no program would
 /// be notified.
-pub fn check_on_rotate(labels: &BTreeMap<String, String>, level: u32) -> Result<(), PlanError> {
+pub fn check_on_rotate(labels: &BTreeMap<String, String>) -> Result<(), PlanError> {
     match labels.get(OnRotate::LABEL).map(|text| text.parse::<OnRotate>()) {
         Some(Err(error)) => Err(PlanError::invalid(format!("label {}: {error}", OnRotate::LABEL))),
-        Some(Ok(OnRotate::Restart)) if level < min_level::RESTART_ON_ROTATE => {
-            Err(PlanError::Rejected(Rejection::NeedsLevel {
-                what: "--on-rotate restart".to_owned(),
-                level: min_level::RESTART_ON_ROTATE,
-            }))
-        }
         _ => Ok(()),
     }
 }
@@ -398,12 +392,5 @@ mod tests {
             edit_list(&[1], &added, &[], u8::to_string),
             Err(PlanError::NotFound("2".to_owned()))
         );
-    }
-
-    #[test]
-    fn restart_on_rotate_needs_level_2() {
-        let labels = [(OnRotate::LABEL.to_owned(), "restart".to_owned())].into();
-        assert!(check_on_rotate(&labels, 1).is_err());
-        assert_eq!(check_on_rotate(&labels, 2), Ok(()));
     }
 }

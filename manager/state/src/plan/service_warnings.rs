@@ -1,6 +1,6 @@
 //! Warns of constraints that let a service run on every node, or on none.
 
-use keyhole_domain::{Constraint, ServiceName, min_level};
+use keyhole_domain::ServiceName;
 
 use crate::{ServiceRequest, State, UnconstrainedPolicy};
 
@@ -10,7 +10,6 @@ pub fn constraint_warnings(
     spec: &ServiceRequest,
 ) -> Vec<String> {
     let unschedulable = contradictory(name, spec)
-        .or_else(|| wrong_case(state, name, spec))
         .or_else(|| unmet(state, name, spec))
         .or_else(|| refused_by_all(state, name, spec));
     unconstrained(state, name, spec).into_iter().chain(unschedulable).collect()
@@ -40,25 +39,6 @@ pub(super) fn contradictory(name: &ServiceName, spec: &ServiceRequest) -> Option
          write '{}' instead of both ('keyhole service update --constraint-rm' removes one)",
         first.or(second)
     ))
-}
-
-/// Warns of a host name that differs from a node's only in case. Below cluster level 1, host names
-/// in constraints are case-sensitive, which people do not expect.
-fn wrong_case(state: &State, name: &ServiceName, spec: &ServiceRequest) -> Option<String> {
-    if state.level() >= min_level::CASELESS_HOSTNAMES {
-        return None;
-    }
-    spec.constraints.iter().filter_map(Constraint::hostname).find_map(|wanted| {
-        let node = state
-            .nodes()
-            .values()
-            .find(|node| node.hostname.eq_ignore_ascii_case(wanted) && node.hostname != wanted)?;
-        Some(format!(
-            "the constraint of service {name} says {wanted}, but the node is called {}, and host \
-             names are case-sensitive below cluster level 1; write {} instead",
-            node.hostname, node.hostname
-        ))
-    })
 }
 
 fn unconstrained(state: &State, name: &ServiceName, spec: &ServiceRequest) -> Option<String> {

@@ -30,11 +30,14 @@ pub(super) fn scope(secrets: &str, services: &str) -> Scope {
 }
 
 impl TestCluster {
-    /// A cluster at level 3 with these secrets.
+    /// A cluster with these secrets.
     pub(super) fn with_secrets<const N: usize>(names: [&str; N]) -> (Self, [SecretId; N]) {
         let mut cluster = Self { state: State::default() };
         cluster.apply(Command::Init(Box::new(fixture::init_cluster())));
-        cluster.apply(Command::RaiseLevel { level: 3, members: [1].into() });
+        cluster.apply(Command::RaiseLevel {
+            level: keyhole_domain::NEWEST_LEVEL,
+            members: [1].into(),
+        });
         let ids = names.map(|name| {
             let id = SecretId::from_entropy(cluster.entropy());
             let name = name.parse().unwrap();

@@ -158,7 +158,7 @@ pub enum NodePollResult {
     LostRecords,
     /// The report was truncated at the size limit.
     Truncated,
-    /// The node runs a release before 0.4, which does not report the health of its tasks.
+    /// The node is older than the previous release, so it is not polled.
     TooOld,
     /// The node is connected, but timed out.
     TimedOut,

@@ -3,7 +3,9 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
-use keyhole_domain::{CERTIFICATE_GRACE_PERIOD, Constraint, NodeId, Timestamp, time_argument};
+use keyhole_domain::{
+    CERTIFICATE_GRACE_PERIOD, Constraint, NodeId, PREVIOUS_RELEASE, Timestamp, time_argument,
+};
 
 use super::{Collector, NodePollResult, Outage, Problem, ProblemKind, Symptom, TaskWithoutFiles};
 use crate::Node;
@@ -57,8 +59,10 @@ impl Collector<'_> {
                     &format!("keyhole node ps {id}"),
                 ),
                 NodePollResult::TooOld => unknown(
-                    "runs a Keyhole release before 0.4, so its tasks are not restarted and their \
-                     health is unknown; upgrade the node, then run on it",
+                    &format!(
+                        "runs a release before {PREVIOUS_RELEASE}, so its tasks are neither restarted \
+                         nor notified, and their health is unknown; upgrade the node, then run on it"
+                    ),
                     "keyhole node reload",
                 ),
             };

@@ -103,8 +103,7 @@ impl Collector<'_> {
             };
             let command = format!("keyhole rotator check --confirm {}", rotation.name);
             let note = Problem::new(ProblemKind::NoLogin, rotation.name.as_str(), text, command);
-            return (self.visible.state.needs_proof(rotation) && rotation.problem.is_empty())
-                .then_some(note);
+            return (!rotation.is_proven() && rotation.problem.is_empty()).then_some(note);
         }
         let time_left = short_duration(until.0.checked_sub(self.facts.now.0)?);
         let text = format!(

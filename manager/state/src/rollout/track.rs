@@ -4,12 +4,13 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use keyhole_domain::{OnRotate, SecretId, ServiceId, Timestamp, Version, min_level};
+use keyhole_domain::{OnRotate, SecretId, ServiceId, Timestamp, Version};
 
 use super::{ChangedSecret, FindingKind, Rollout, RolloutChange, RolloutProgress, Step};
 use crate::apply::CommandEffects;
 use crate::{
     Command, Envelope, Grant, RowKey, Service, ServiceSpec, State, WorkingVersions, changed_values,
+    min_level,
 };
 
 const MAX_EARLIER_CHANGES: usize = 3;

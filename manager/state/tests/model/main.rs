@@ -29,10 +29,10 @@ fn oracle(state: &State, node_id: NodeId) -> Files {
         let admitted = machine.availability != Availability::Drain
             && !(deny && spec.constraints.is_empty())
             && !(machine.level == 0 && spec.grants.iter().any(|grant| grant.target.is_hidden()))
-            && spec
-                .constraints
-                .iter()
-                .all(|constraint| constraint.admits(&machine.facts(), state.level()));
+            && spec.constraints.iter().all(|constraint| match state.level() {
+                0 => constraint.admits_case_sensitively(&machine.facts()),
+                _ => constraint.admits(&machine.facts()),
+            });
         if !admitted {
             continue;
         }

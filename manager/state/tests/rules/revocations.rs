@@ -113,8 +113,8 @@ fn level_2_stores_nothing_and_level_3_begins_with_the_estimate() {
     cluster.update(1, Vec::new()).unwrap();
     assert_eq!(*cluster.state.nodes(), stored);
     assert!(stored[&node()].served.is_empty());
-    assert_eq!(revocations(&cluster), [(false, 1)]);
     raise(&mut cluster, 3);
+    assert_eq!(revocations(&cluster), [(false, 1)]);
     cluster.update(1, Vec::new()).unwrap();
     assert_eq!(revocations(&cluster), [(false, 1)]);
     assert_eq!(cluster.state.nodes()[&node()].served.len(), 1);

@@ -378,7 +378,6 @@ mod tests {
             rejected: None,
             on_rotate: None,
             is_canary: false,
-            is_held: false,
         };
         Assignment { revision: at(index), tasks: tasks.iter().map(assigned).collect() }
     }

@@ -40,15 +40,8 @@ impl Notifier {
 
     fn update_history(&self, before: &Assignment, next: &Assignment, live: &LiveTasks) {
         for task in before.changed_tasks(next).into_iter().filter_map(|id| next.find(id)) {
-            if task.on_rotate.is_none() || !live.contains_key(&task.id) {
-                continue;
-            }
-            if self.history.is_outdated(task) && !task.is_held {
-                tracing::warn!(
-                    task = %task.id, service = %task.service,
-                    "the program is not notified of its new version until the cluster is at level \
-                     4; upgrade all managers"
-                );
+            if task.on_rotate.is_some() && live.contains_key(&task.id) {
+                self.history.note_new_files(task);
             }
         }
         // If somebody sets `--on-rotate` again later, only changes from then on count.

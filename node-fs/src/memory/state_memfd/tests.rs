@@ -110,7 +110,6 @@ fn state(n: u8) -> Snapshot {
         rejected: None,
         on_rotate: None,
         is_canary: false,
-        is_held: false,
     };
     let assignment = Assignment {
         revision: Revision { incarnation: 1, index: n.into() },

@@ -43,7 +43,6 @@ fn assignment(version: u64) -> Assignment {
         rejected: None,
         on_rotate: None,
         is_canary: false,
-        is_held: false,
     };
     Assignment { revision: Revision { incarnation: 1, index: version }, tasks: vec![task] }
 }

@@ -104,7 +104,6 @@ fn assigned(n: u8, version: u64, size: usize) -> AssignedTask {
         rejected: None,
         on_rotate: None,
         is_canary: false,
-        is_held: false,
     }
 }
 

@@ -45,7 +45,6 @@ pub(crate) fn assigned(n: u8, grants: Vec<AssignedGrant>) -> AssignedTask {
         rejected: None,
         on_rotate: None,
         is_canary: false,
-        is_held: false,
     }
 }
 

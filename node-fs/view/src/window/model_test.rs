@@ -46,7 +46,6 @@ fn assignment(version: u64, requests: u64, opens_on_delivery: bool) -> Assignmen
         rejected: None,
         on_rotate: None,
         is_canary: false,
-        is_held: false,
     };
     Assignment { tasks: vec![task], ..Assignment::default() }
 }

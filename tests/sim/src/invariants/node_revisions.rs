@@ -68,7 +68,6 @@ mod tests {
             rejected: None,
             on_rotate: None,
             is_canary: false,
-            is_held: false,
         };
         assert!(shown.shown(2, 2, &at(2, vec![task])).is_err(), "something else at 2");
     }

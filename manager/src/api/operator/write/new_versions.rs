@@ -5,14 +5,12 @@
 
 use std::collections::BTreeMap;
 
-use keyhole_domain::{Labels, SecretId, SecretName, Timestamp, ValueKey, Version, min_level};
+use keyhole_domain::{Labels, SecretId, SecretName, Timestamp, ValueKey, Version};
 use keyhole_evidence::{database_admin_warnings, idle_project_warnings};
 use keyhole_state::plan::key_pairs::{KeyPairs, MismatchPolicy, PairFindings, PublicKeys};
 use keyhole_state::plan::results::RenderBudget;
 use keyhole_state::plan::values::{ValueFacts, ValueFinding};
-use keyhole_state::{
-    Command, Mismatch, NewTemplate, RenderedResult, RotateItem, State, with_expiry_label,
-};
+use keyhole_state::{Command, Mismatch, NewTemplate, RenderedResult, RotateItem};
 
 use super::{Reply, WriteOptions, Writer};
 use crate::api::operator::replies::WriteReport;
@@ -32,7 +30,6 @@ pub(crate) struct NewVersions<'a> {
     by: &'a AuthorizedOperator,
     options: WriteOptions<'a>,
     key: SealingKey,
-    has_expiry_fields: bool,
     values: BTreeMap<SecretId, CheckedValue>,
     /// The results of new template texts, each with its name.
     new_results: Vec<(String, RotateItem)>,
@@ -47,7 +44,6 @@ struct CheckedValue {
     keys: Option<PublicKeys>,
     finding: Option<ValueFinding>,
     warnings: Vec<String>,
-    late_expiry: Option<(ValueKey, Timestamp)>,
 }
 
 /// What the command that replaces values must carry, and what the caller has to learn.
@@ -62,8 +58,6 @@ pub(crate) struct Findings {
     pub(super) report: WriteReport,
     /// Describes the values that have already expired.
     pub(super) expired: Option<String>,
-    /// The dates that no command can carry below cluster level 4.
-    pub(super) late_expiries: Vec<(ValueKey, Timestamp)>,
 }
 
 impl<'a> NewVersions<'a> {
@@ -77,7 +71,6 @@ impl<'a> NewVersions<'a> {
             by,
             options,
             key: sealing_key(manager, by)?,
-            has_expiry_fields: manager.view(by, State::level) >= min_level::EXPIRY_FIELDS,
             values: BTreeMap::new(),
             new_results: Vec::new(),
             budget: RenderBudget::default(),
@@ -93,13 +86,10 @@ impl<'a> NewVersions<'a> {
     ) -> Reply<RotateItem> {
         let facts = value.facts();
         let expires_at = facts.expiry(self.options.expires_at);
-        let (field, late) =
-            if self.has_expiry_fields { (expires_at, None) } else { (None, expires_at) };
-        let value = seal_for_log(&self.key, key, value, field)?;
+        let value = seal_for_log(&self.key, key, value, expires_at)?;
         let item = RotateItem { id: key.secret, version: key.version, value };
 
         let mut checked = check(name, &facts, self.options.expires_at);
-        checked.late_expiry = late.map(|at| (key, at));
         if key.version != Version::FIRST {
             checked.replacement = Some(item.clone());
             checked.keys = Some(facts.keys);
@@ -112,15 +102,12 @@ impl<'a> NewVersions<'a> {
     pub(crate) fn create(
         &mut self,
         name: SecretName,
-        mut labels: Labels,
+        labels: Labels,
         value: OpaqueValue,
     ) -> Reply<(SecretId, Command)> {
         let id = SecretId::from_entropy(entropy()?);
         let key = ValueKey { secret: id, version: Version::FIRST };
         let value = self.add(name.as_str(), key, value)?.value;
-        if let Some((_, at)) = self.values.entry(id).or_default().late_expiry.take() {
-            labels = with_expiry_label(&labels, [(Version::FIRST, at)].into());
-        }
         Ok((id, Command::CreateSecret { id, name, labels, value }))
     }
 
@@ -208,12 +195,7 @@ impl<'a> NewVersions<'a> {
             [only] => Some(only.clone()),
             [first, ..] => Some(format!("{first}; {} values have expired in all", expired.len())),
         };
-        let late_expiries = self.values.values().filter_map(|value| value.late_expiry).collect();
-        Ok(CheckedVersions {
-            results,
-            mismatches,
-            findings: Findings { report, expired, late_expiries },
-        })
+        Ok(CheckedVersions { results, mismatches, findings: Findings { report, expired } })
     }
 
     fn check_key_pairs(&self) -> Reply<PairFindings> {

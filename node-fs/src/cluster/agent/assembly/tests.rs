@@ -48,7 +48,7 @@ fn task(n: u8, values: &[(ValueKey, u32)]) -> v1::AssignedTaskRecord {
         rejected: String::new(),
         on_rotate: String::new(),
         is_canary: false,
-        is_held: false,
+        is_held: true,
     }
 }
 
