@@ -43,7 +43,9 @@ impl<'a> TaskFiles<'a> {
                 self.directory.display()
             )),
             Err(error) if error.kind() == ErrorKind::PermissionDenied => {
-                Err("permission denied: check the grant's uid, gid and mode".to_owned())
+                let remedy = "check the grant's uid, gid and mode; if only its group may read it, \
+                              add --gid to 'keyhole run --uid', or run the container in that group";
+                Err(format!("permission denied: {remedy}"))
             }
             Err(error) => Err(format!("cannot read the file: {error}")),
         }

@@ -15,7 +15,7 @@ use keyhole_audit::{Gap, MAX_CHANGES, TOO_MANY_CHANGES, end_of_day, matches_node
 use keyhole_domain::PREVIOUS_LEVEL;
 use keyhole_proto::v1::{self, AuditKind};
 use keyhole_state::{Pattern, Scope};
-use tonic::{Code, Status};
+use tonic::Status;
 
 pub(crate) use local::{access_row, query_local};
 
@@ -86,20 +86,12 @@ fn needs_all_managers(query: &v1::AuditQuestion) -> bool {
     is_about_reads(query) || !query.actor.is_empty()
 }
 
-/// Replaces a peer's failed or unreliable answer with a gap.
+/// Replaces a peer's failed answer with a gap.
 fn answer_or_gap(member: u64, answer: Result<v1::AuditAnswer, Status>) -> v1::AuditAnswer {
-    let reason = match answer {
-        Ok(answer) if answer.is_from_events => return answer,
-        Ok(_) => "runs a release before 0.4",
-        Err(status) => {
-            tracing::debug!(member, why = status.message(), "cannot query a manager's audit log");
-            match status.code() {
-                Code::Unimplemented | Code::InvalidArgument => "is too old for this query",
-                _ => "is unreachable",
-            }
-        }
-    };
-    v1::AuditAnswer { gaps: vec![gap(Gap::ALWAYS, reason)], ..Default::default() }
+    answer.unwrap_or_else(|status| {
+        tracing::debug!(member, why = status.message(), "cannot query a manager's audit log");
+        v1::AuditAnswer { gaps: vec![gap(Gap::ALWAYS, "is unreachable")], ..Default::default() }
+    })
 }
 
 /// The gaps that no other manager's log covers. For changes, the longest complete log is enough.

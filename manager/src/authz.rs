@@ -197,7 +197,6 @@ pub mod act {
             InspectSecret "secret.inspect",
             SecretStatus "secret.status",
             AskAudit "audit.ask",
-            ListOldVersions "secret.old-versions",
             WatchDelivery "secret.watch",
             AskRotation "secret.ask",
             ListRotations "secret.rotations",

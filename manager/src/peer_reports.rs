@@ -41,9 +41,6 @@ const CATCH_UP_TIMEOUT: Duration = Duration::from_millis(500);
 /// How often a lagging manager is polled.
 const POLL_INTERVAL: Duration = Duration::from_millis(50);
 
-/// The version of managers that do not report one.
-const FALLBACK_VERSION: &str = "0.1.0";
-
 /// The nodes that are connected to any manager, as of the moment when the managers were asked.
 #[derive(Debug)]
 pub(crate) struct ClusterSessions {
@@ -224,15 +221,14 @@ impl ClusterSessions {
 
     /// The version of a manager's program. `None` if the manager did not answer.
     pub(crate) fn version(&self, member: u64) -> Option<&str> {
-        let version = self.replies.get(&member)?.version.as_str();
-        Some(if version.is_empty() { FALLBACK_VERSION } else { version })
+        self.replies.get(&member).map(|reply| reply.version.as_str())
     }
 
     /// What a manager says about its program. `None` if the manager did not answer.
     pub(crate) fn release(&self, member: u64) -> Option<ManagerRelease> {
         let reply = self.replies.get(&member)?;
         Some(ManagerRelease::Running {
-            version: self.version(member)?.to_owned(),
+            version: reply.version.clone(),
             level: reply.level,
             uptime: Duration::from_millis(reply.running_millis),
         })
@@ -283,11 +279,11 @@ impl ClusterSessions {
         lagging
     }
 
-    /// The managers that have not applied `index`, except those of version 0.1, which report none.
+    /// The managers that have not applied `index`.
     fn behind(&self, index: u64) -> Vec<u64> {
         self.replies
             .iter()
-            .filter(|(_, reply)| reply.state_digest != 0 && reply.state_index < index)
+            .filter(|(_, reply)| reply.state_index < index)
             .map(|(member, _)| *member)
             .collect()
     }

@@ -67,7 +67,7 @@ pub struct Peer {
     pub version: String,
     /// The newest cluster level that the node knows.
     pub level: u32,
-    /// A random number that the node chooses at start. 0 if its release is too old to send one.
+    /// A random number that the node chooses at start.
     pub run: u64,
 }
 

@@ -13,7 +13,7 @@ const MAX_RECONNECT_DELAY: Duration = Duration::from_secs(5);
 /// answer. Pings are nearly all that an idle node costs.
 const LARGE_CLUSTER_PING_INTERVAL: Duration = Duration::from_millis(2400);
 
-/// The default is a small cluster, because managers of earlier releases announce nothing.
+/// The default is a small cluster, for a node that has not heard from a manager yet.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 pub struct ClusterSize {
     pub nodes: u32,

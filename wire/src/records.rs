@@ -4,11 +4,11 @@
 //! Invariant: a message with an invalid field is refused as a whole, and the error names the field.
 //! Nothing is skipped or guessed.
 
+use keyhole_domain::HoldKind;
 use keyhole_domain::{
     AssignedGrant, AssignedTask, AssignedWindow, FailureAction, FileMode, GrantId, Revision,
     TaskId, UpdateConfig, ValueKey, Version, Window,
 };
-use keyhole_domain::{HoldKind, OnRotate};
 use keyhole_proto::v1;
 
 /// A message with an invalid field.
@@ -72,7 +72,7 @@ pub fn update_config(record: Option<v1::UpdateConfig>) -> UpdateConfig {
 
 /// Encodes a service's update settings.
 ///
-/// Omits the defaults, because managers below cluster level 3 do not know this message.
+/// Omits the defaults, as the rows of all releases do.
 pub fn update_config_record(config: UpdateConfig) -> Option<v1::UpdateConfig> {
     let UpdateConfig { parallelism, monitor_millis, failure_action } = config;
     let failure_action = failure_action.map(|action| match action {
@@ -136,8 +136,7 @@ pub fn task(record: &v1::AssignedTaskRecord) -> Result<AssignedTask, RecordError
         grants: record.grants.iter().map(grant).collect::<Result<_, _>>()?,
         rejected: (!record.rejected.is_empty()).then(|| record.rejected.clone()),
         // Ignore an action that only a newer manager knows: the task still needs its files.
-        // Below cluster level 3, a manager of 0.4 asks nodes to restart tasks by themselves.
-        on_rotate: record.on_rotate.parse().ok().filter(|action| !OnRotate::is_restart(*action)),
+        on_rotate: record.on_rotate.parse().ok(),
         is_canary: record.is_canary,
     })
 }

@@ -26,23 +26,6 @@ pub fn judgement(
     }
 }
 
-/// A manager of 0.4 sends the facts without a judgement. This adds it by the same rules.
-pub fn judge_for_older_manager(secret: &mut v1::SecretDelivery) {
-    let Some(current) = Version::new(secret.current) else { return };
-    let canary = secret.trial.as_ref().and_then(|canary| Version::new(canary.version));
-    for task in secret.tasks.iter_mut().filter(|task| task.judgement.is_none()) {
-        let status = TaskStatus {
-            is_connected: task.connected,
-            file: Version::new(task.version),
-            entitled: Version::new(task.entitled),
-            is_revoked: task.is_revoked,
-            last_read: task.reads.as_ref().and_then(|reads| Version::new(reads.version)),
-            outdated: verdict_from_proto(task.outdated()),
-        };
-        task.judgement = Some(judgement(status, current, canary));
-    }
-}
-
 #[must_use]
 pub fn progress_from_proto(progress: v1::TaskProgress) -> TaskProgress {
     match progress {

@@ -1,5 +1,5 @@
 //! Join tokens have the form `KH-1-<digest of the root CA>-<secret>`. The digest and the secret are
-//! written in base 36. A token with [`JoinTerms`] has them as a fifth part, which older releases refuse.
+//! written in base 36. A token with [`JoinTerms`] has them as a fifth part.
 //!
 //! A joining machine checks the manager's root CA against the digest. The secret proves to the
 //! manager that the machine was invited. Of the secret, the cluster stores only a hash

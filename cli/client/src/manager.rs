@@ -103,12 +103,6 @@ pub fn object_request(text: &str) -> v1::ObjectRequest {
     v1::ObjectRequest { object: text.to_owned() }
 }
 
-/// The name of a removed object. Older managers do not send it, so this falls back to the user's
-/// argument, which may be an id.
-pub fn removed_name(removed: v1::Removed, typed: &str) -> String {
-    if removed.name.is_empty() { typed.to_owned() } else { removed.name }
-}
-
 /// Turns an error into a failure about the object with this name.
 pub fn failure_about<E: Into<Failure>>(name: &str) -> impl Fn(E) -> Failure {
     move |error| error.into().about(name)

@@ -13,10 +13,6 @@ use keyhole_wire::seal::{
 pub struct SealRecipient {
     key: ReceiverPublicKey,
     info: SealInfo,
-    /// Whether the manager can open several values that share one key agreement.
-    sequences: bool,
-    /// Whether the manager records the origin of each value.
-    pub knows_origins: bool,
 }
 
 impl SealRecipient {
@@ -34,8 +30,6 @@ impl SealRecipient {
                 Some(exporter) => info.exporter(exporter),
                 None => info,
             },
-            sequences: key.sequences,
-            knows_origins: key.origins,
         })
     }
 
@@ -57,7 +51,7 @@ impl SealRecipient {
     }
 }
 
-/// Seals several values with one key agreement, if the manager's version can open them.
+/// Seals several values with one key agreement.
 pub(crate) struct SealSequence<'a> {
     recipient: &'a SealRecipient,
     purpose: InputPurpose,
@@ -87,12 +81,12 @@ impl SealSequence<'_> {
 
     fn seal_next(&mut self, name: &str, value: &SecretBytes) -> Result<v1::SealedInput, SealError> {
         let aad = self.purpose.aad(name);
-        let SealRecipient { key, info, sequences, .. } = self.recipient;
+        let SealRecipient { key, info } = self.recipient;
         // `enc` is HPKE's encapsulated key. An empty one tells the manager to continue with the
         // context of the previous value.
         let (mut sealer, enc) = match self.sealer.take() {
-            Some(sealer) if *sequences => (sealer, Vec::new()),
-            _ => StreamSealer::new(key, info)?,
+            Some(sealer) => (sealer, Vec::new()),
+            None => StreamSealer::new(key, info)?,
         };
         let ciphertext = sealer.seal(&aad, value)?.into();
         self.sealer = Some(sealer);
@@ -115,7 +109,6 @@ mod tests {
             cluster: cluster.to_string(),
             manager: "m".into(),
             public_key: pair.public().as_bytes().to_vec().into(),
-            sequences: false,
             ..Default::default()
         };
         let value = SecretBytes::copy_and_wipe(&mut b"hunter2".to_vec()).unwrap();
@@ -131,24 +124,20 @@ mod tests {
         assert!(open("rotate", "other").is_err());
     }
 
-    /// Managers of older versions open each value by itself.
     #[test]
-    fn several_values_share_a_key_agreement_if_the_manager_says_so() {
+    fn several_values_share_a_key_agreement() {
         let pair = ReceiverKeyPair::generate().unwrap();
         let value = SecretBytes::copy_and_wipe(&mut b"hunter2".to_vec()).unwrap();
-        for sequences in [false, true] {
-            let key = v1::SealKey {
-                cluster: ClusterId::from_entropy([3; 16]).to_string(),
-                manager: "m".into(),
-                public_key: pair.public().as_bytes().to_vec().into(),
-                sequences,
-                ..Default::default()
-            };
-            let recipient = SealRecipient::new(&key, None).unwrap();
-            let mut sequence = recipient.sequence(InputPurpose::Rotate);
-            let agreements =
-                ["a", "b", "c"].map(|name| !sequence.seal(name, &value).unwrap().enc.is_empty());
-            assert_eq!(agreements, [true, !sequences, !sequences]);
-        }
+        let key = v1::SealKey {
+            cluster: ClusterId::from_entropy([3; 16]).to_string(),
+            manager: "m".into(),
+            public_key: pair.public().as_bytes().to_vec().into(),
+            ..Default::default()
+        };
+        let recipient = SealRecipient::new(&key, None).unwrap();
+        let mut sequence = recipient.sequence(InputPurpose::Rotate);
+        let agreements =
+            ["a", "b", "c"].map(|name| !sequence.seal(name, &value).unwrap().enc.is_empty());
+        assert_eq!(agreements, [true, false, false]);
     }
 }

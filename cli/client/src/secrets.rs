@@ -10,7 +10,6 @@ use keyhole_rotator::stores::walk::NamedItem;
 use keyhole_secmem::SecretBytes;
 use keyhole_terminal::failure::Failure;
 use keyhole_wire::seal::InputPurpose;
-use keyhole_wire::task_status::judge_for_older_manager;
 use tonic::Status;
 
 use crate::manager::{ManagerClient, object_request};
@@ -59,8 +58,9 @@ impl From<v1::secrets_applied::Item> for AppliedSecret {
 }
 
 impl AppliedSecret {
-    /// The lines of a dry run. A manager of 0.3 does not send the name.
-    pub fn preview(&self, name: &str) -> String {
+    /// The lines of a dry run.
+    pub fn preview(&self) -> String {
+        let name = &self.secret.name;
         let change = match self.change {
             SecretChange::Created => "would be created",
             SecretChange::Rotated => "would be rotated",
@@ -108,9 +108,7 @@ pub async fn status(
     manager: &mut ManagerClient,
     secret: &str,
 ) -> Result<v1::SecretDelivery, Status> {
-    let mut status = manager.api.secret_status(object_request(secret)).await?.into_inner();
-    judge_for_older_manager(&mut status);
-    Ok(status)
+    Ok(manager.api.secret_status(object_request(secret)).await?.into_inner())
 }
 
 /// The health of the services that received these secrets.
@@ -207,12 +205,7 @@ pub fn refusal_for(items: &[SealedItem]) -> impl Fn(Status) -> Failure + use<> {
 /// rolled back, and the result has their names.
 pub async fn remove(manager: &mut ManagerClient, secret: &str) -> Result<v1::Removed, Failure> {
     let request = v1::RemoveSecretRequest { secret: secret.to_owned(), forget_previous: true };
-    let mut removed = manager.api.remove_secret(request).await?.into_inner();
-    // Managers of older versions do not send the name.
-    if removed.name.is_empty() {
-        secret.clone_into(&mut removed.name);
-    }
-    Ok(removed)
+    Ok(manager.api.remove_secret(request).await?.into_inner())
 }
 
 /// Says which services can no longer be rolled back after [`remove`]. `None` if all can.

@@ -19,7 +19,6 @@ use keyhole_client::options::labels::{self, Label};
 use keyhole_proto::v1;
 use keyhole_terminal::console::Console;
 use keyhole_terminal::failure::Failure;
-use keyhole_wire::token::JoinToken;
 
 use crate::manager::admin::{STALE_TOKENS, warn_of_stale_tokens};
 use crate::operator;
@@ -88,7 +87,7 @@ pub enum ClusterAdminCommand {
         keyhole cluster update --unconstrained deny\n  \
         keyhole cluster update --quota 2GiB --cert-expiry 12h\n  \
         keyhole cluster update --autolock=true      # managers start locked\n  \
-        keyhole cluster update --level 6            # after an upgrade of all managers")]
+        keyhole cluster update --level 7            # end the hour for a downgrade")]
     Update(ClusterUpdateArgs),
     /// Back up the running cluster to one encrypted file
     #[command(after_help = "Examples:\n  \
@@ -202,18 +201,6 @@ impl ClusterJoinTokenArgs {
         };
         let mut manager = ManagerClient::connect(global).await?;
         let reply = manager.api.join_token(request).await?.into_inner();
-        if seconds != 0 && reply.expires_at == 0 {
-            return Err(Failure::new(
-                "this manager is older than 0.3 and does not support --expiry; upgrade it first",
-            ));
-        }
-        let wants_terms = !self.label.is_empty() || self.remove_after.is_some();
-        if wants_terms && JoinToken::parse(&reply.token).is_ok_and(|token| token.terms.is_empty()) {
-            return Err(Failure::new(
-                "this manager is older than 0.6, and supports neither --label nor --remove-after; \
-                 upgrade it first",
-            ));
-        }
         if self.rotate && self.role == Role::Node {
             warn_of_earlier_tokens(&reply, console);
         }

@@ -13,9 +13,7 @@ use std::time::Duration;
 use clap::{Args, Subcommand, ValueEnum};
 use keyhole_client::bundle::{CredentialBundle, NewCredentialsFile, role_name};
 use keyhole_client::contexts::{Context, ContextStore};
-use keyhole_client::manager::{
-    ManagerClient, failure_about, object_request, removed_name, renew_certificate,
-};
+use keyhole_client::manager::{ManagerClient, failure_about, object_request, renew_certificate};
 use keyhole_client::options::global::GlobalOptions;
 use keyhole_proto::v1;
 use keyhole_terminal::console::{Console, for_each};
@@ -424,7 +422,7 @@ impl OperatorRmArgs {
                  {}",
                 removed.id
             ));
-            console.line(&removed_name(removed, name))
+            console.line(&removed.name)
         };
         let (_, outcome) = for_each(console, &self.operators, remove).await;
         outcome

@@ -241,7 +241,7 @@ impl SecretCreateArgs {
         let created =
             created.map_err(|failure| remedy::suggest_rotation(failure, &name))?.into_inner();
         console.line(&created.id)?;
-        self.expiry.print_warnings(console, &[created]);
+        values::print_warnings(console, &[created]);
         Ok(())
     }
 }

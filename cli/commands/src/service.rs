@@ -9,7 +9,7 @@ mod show;
 mod window;
 
 use clap::{Args, Subcommand};
-use keyhole_client::manager::{ManagerClient, object_request, removed_name};
+use keyhole_client::manager::{ManagerClient, object_request};
 use keyhole_client::options::global::GlobalOptions;
 use keyhole_domain::{Constraint, GrantSpec};
 use keyhole_proto::v1;
@@ -166,7 +166,7 @@ impl ServiceRmArgs {
                 None => send(name, false).await?.into_inner(),
             };
             removed.warnings.iter().for_each(|warning| console.warn(warning));
-            console.line(&removed_name(removed, name))
+            console.line(&removed.name)
         };
         let (_, outcome) = for_each(console, &self.services, remove).await;
         outcome

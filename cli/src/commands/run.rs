@@ -90,7 +90,7 @@ impl RunArgs {
 
         let is_root = rustix::process::geteuid().is_root();
         if !is_root && let Some(mount) = self.mount_of_unit()? {
-            self.prepare_command(&mount, &mut command, console)?;
+            self.prepare_command(&mount, &mut command)?;
             return Err(cannot_start(&file, &command.exec()));
         }
 
@@ -120,11 +120,10 @@ impl RunArgs {
             ));
         }
 
-        let failure =
-            match enter(&task).and_then(|()| self.prepare_command(mount, &mut command, console)) {
-                Ok(()) => cannot_start(&file, &command.exec()),
-                Err(failure) => failure,
-            };
+        let failure = match enter(&task).and_then(|()| self.prepare_command(mount, &mut command)) {
+            Ok(()) => cannot_start(&file, &command.exec()),
+            Err(failure) => failure,
+        };
 
         // The command could not be started, so remove its task. The node still accepts this
         // connection, because it was opened before the user changed. If the removal fails, the task
@@ -187,13 +186,8 @@ impl RunArgs {
 
     /// Changes the user, and then reads the files as the task's own process, so that it is recorded
     /// as the reader and file permissions apply.
-    fn prepare_command(
-        &self,
-        mount: &Path,
-        command: &mut Command,
-        console: &mut Console,
-    ) -> Result<(), Failure> {
-        let gid = self.gid.or_else(|| Some(user::default_group(self.uid?, mount, console)));
+    fn prepare_command(&self, mount: &Path, command: &mut Command) -> Result<(), Failure> {
+        let gid = self.gid.or_else(|| self.uid.map(user::default_group));
         user::switch(self.uid, gid).map_err(|error| {
             Failure::new(format!("cannot change to --uid and --gid: {error}; run this as root"))
         })?;

@@ -4,8 +4,7 @@
 //!
 //! - Output is compared byte for byte, including ids, timestamps, Raft indexes, tokens and keys. A
 //!   real manager uses random numbers and the system clock.
-//! - The fake acts as an older release: it has no `ListProblems`, ignores `--expires`, and omits
-//!   verdicts and the names of removed objects.
+//! - It lacks calls, such as `ListProblems`, as a manager of another release may.
 //! - It freezes transient states and faults: a lagging learner, an unfinished shred, and delivery
 //!   and backup streams that break off.
 //! - It reports connected nodes with tasks and readers. Real nodes need root for FUSE and cgroups.
@@ -21,7 +20,9 @@ use keyhole_domain::ClusterId;
 use keyhole_proto::v1::operator_server::{Operator, OperatorServer};
 use keyhole_proto::v1::*;
 use keyhole_secmem::SecretBytes;
-use keyhole_wire::seal::{Aad, Protocol, ReceiverKeyPair, ReceiverPublicKey, SealInfo, seal_one};
+use keyhole_wire::seal::{
+    Aad, Protocol, ReceiverKeyPair, ReceiverPublicKey, SealInfo, StreamOpener, seal_one,
+};
 use tonic::{Request, Response, Status};
 
 use crate::testing::BASE_TIME;
@@ -33,6 +34,8 @@ pub(super) struct FakeManager {
     key: Arc<ReceiverKeyPair>,
     cluster: ClusterId,
     requests: Arc<Mutex<Vec<String>>>,
+    /// Values of one request share a key agreement.
+    opener: Arc<Mutex<Option<StreamOpener>>>,
     /// The messages that `WatchDelivery` sends, in this order.
     pub(super) progress: Vec<DeliveryProgress>,
 }
@@ -43,6 +46,7 @@ impl FakeManager {
             key: Arc::new(ReceiverKeyPair::generate().unwrap()),
             cluster: ClusterId::from_entropy([9; 16]),
             requests: Arc::default(),
+            opener: Arc::default(),
             progress: Vec::new(),
         }
     }
@@ -69,10 +73,11 @@ impl FakeManager {
         let sealed = sealed.ok_or_else(|| Status::invalid_argument("no value"))?;
         let info = SealInfo::new(Protocol::CliToManager, &self.cluster, "operator", "m1");
         let aad = Aad::new().text(operation).text(name);
-        let value = self
-            .key
-            .open_one(&sealed.enc, &info, &aad, &sealed.ciphertext)
-            .map_err(|error| Status::invalid_argument(error.to_string()))?;
+        let mut opener = self.opener.lock().unwrap();
+        if !sealed.enc.is_empty() {
+            *opener = Some(self.key.stream_opener(&sealed.enc, &info).unwrap());
+        }
+        let value = opener.as_mut().unwrap().open(&aad, &sealed.ciphertext).unwrap();
         Ok(String::from_utf8_lossy(value.as_slice()).into_owned())
     }
 }
@@ -231,7 +236,6 @@ fn changed(name: &str, version: u64) -> SecretChanged {
         name: name.to_owned(),
         version,
         revision: Some(RevisionRef { incarnation: 1, index: 60 }),
-        // Older managers ignore the expiry date.
         expires_at: 0,
         warnings: Vec::new(),
         results: Vec::new(),
@@ -241,10 +245,9 @@ fn changed(name: &str, version: u64) -> SecretChanged {
 
 type RpcResult<T> = Result<Response<T>, Status>;
 
-/// The answer to a removal. Only a request with the full id gets an answer with a name. The answer
-/// to any other request has no name, like the answers of older managers.
 fn removed(letter: char, reference: &str) -> Response<Removed> {
-    let name = if reference == id(letter) { format!("name-of-{letter}") } else { String::new() };
+    let name =
+        if reference == id(letter) { format!("name-of-{letter}") } else { reference.to_owned() };
     Response::new(Removed { id: id(letter), name, ..Removed::default() })
 }
 
@@ -255,8 +258,6 @@ impl Operator for FakeManager {
             cluster: self.cluster.to_string(),
             manager: "m1".to_owned(),
             public_key: self.key.public().as_bytes().to_vec().into(),
-            // Older managers do not support this.
-            sequences: false,
             ..Default::default()
         }))
     }
@@ -313,7 +314,7 @@ impl Operator for FakeManager {
         &self,
         _: Request<RollbackSecretsRequest>,
     ) -> RpcResult<SecretsChanged> {
-        Err(Status::unimplemented("as a manager of 0.3 answers"))
+        Err(Status::unimplemented(""))
     }
 
     async fn rollback_secret(
@@ -393,11 +394,7 @@ impl Operator for FakeManager {
     }
 
     async fn list_problems(&self, _: Request<ListProblemsRequest>) -> RpcResult<ProblemList> {
-        Err(Status::unimplemented("as a manager of 0.2 answers"))
-    }
-
-    async fn list_old_versions(&self, _: Request<ListRequest>) -> RpcResult<OldVersionList> {
-        Ok(Response::new(OldVersionList::default()))
+        Err(Status::unimplemented(""))
     }
 
     async fn rollout_status(&self, _: Request<RolloutStatusRequest>) -> RpcResult<RolloutList> {
@@ -408,11 +405,20 @@ impl Operator for FakeManager {
         &self,
         _: Request<SecretStatusesRequest>,
     ) -> RpcResult<SecretDeliveryList> {
-        Err(Status::unimplemented("as a manager of 0.3 answers"))
+        Err(Status::unimplemented(""))
     }
 
     async fn secret_status(&self, _: Request<ObjectRequest>) -> RpcResult<SecretDelivery> {
+        let judged = |state: &str, uses_old: Verdict| {
+            let uses_old = uses_old.into();
+            let state = state.to_owned();
+            Some(TaskJudgement { state, uses_old, uses_unexpected: uses_old, ..Default::default() })
+        };
         let delivery = |letter, version, connected| TaskDelivery {
+            judgement: judged(
+                if connected { "unknown" } else { "unreachable" },
+                Verdict::default(),
+            ),
             task: id(letter),
             service: "web".to_owned(),
             node: id('n'),
@@ -427,7 +433,12 @@ impl Operator for FakeManager {
         let program = "ja\x1bva".to_owned();
         let holder = Holder { version: 1, at, program, pid: 7, ..Default::default() };
         let reads = Some(SecretReads { version: 1, holders: vec![holder], ..Default::default() });
-        let old = TaskDelivery { reads, outdated: Verdict::Yes.into(), ..delivery('y', 2, true) };
+        let old = TaskDelivery {
+            reads,
+            outdated: Verdict::Yes.into(),
+            judgement: judged("behind", Verdict::Yes),
+            ..delivery('y', 2, true)
+        };
         Ok(Response::new(SecretDelivery {
             id: id('a'),
             name: "db10".to_owned(),

@@ -338,13 +338,10 @@ fn status_does_not_vouch_for_a_manager_without_a_list_of_problems() {
 }
 
 #[test]
-fn a_date_that_an_old_manager_does_not_keep_is_a_warning() {
+fn an_expiry_date_that_has_passed_is_refused() {
     let file = file_with("hunter2");
     let path = file.path().to_str().unwrap();
     for command in ["create", "rotate", "apply"] {
-        let ran = keyhole(&["secret", command, "--expires", "2024-01-01", "db", path]);
-        assert!(ran.err.contains("did not record when db expires"), "{}", ran.err);
-        assert_eq!(ran.code, 0);
         let ran = keyhole(&["secret", command, "--expires", "2023-11-14", "db", path]);
         assert_eq!(
             ran.err,

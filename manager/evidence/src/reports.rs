@@ -48,7 +48,7 @@ pub struct TaskReads {
 #[derive(Debug, Clone)]
 pub struct Reader {
     pub process: Process,
-    /// The time since its start, or since the read that it has inherited. Nodes before 0.5 omit it.
+    /// The time since its start, or since the read that it has inherited.
     pub age: Option<Duration>,
 }
 

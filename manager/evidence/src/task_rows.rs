@@ -155,7 +155,7 @@ impl<'a> TaskRows<'a> {
         holders: &[&'a Holder],
     ) -> TaskRow<'a> {
         let reported = self.reported(key);
-        let mut doubt = holders.iter().find_map(|holder| doubt(holder, reported));
+        let mut doubt = holders.iter().copied().find_map(doubt);
         let mut outdated = Vec::new();
         if let Some(reads) = reported {
             let has_file = |shown: &Option<Version>| self.contained(key.carrier, *shown) == file;
@@ -210,7 +210,7 @@ fn verdict(outdated: &[&Process], has_doubt: bool) -> Verdict {
 }
 
 /// Why the version of a holder is unknown. `None` if it is known.
-fn doubt(holder: &Holder, reported: Option<&TaskReads>) -> Option<String> {
+fn doubt(holder: &Holder) -> Option<String> {
     let text = match &holder.reason {
         Reason::Process(process) => {
             let reason = match process.version.err()? {
@@ -229,12 +229,6 @@ fn doubt(holder: &Holder, reported: Option<&TaskReads>) -> Option<String> {
             });
         }
         Reason::File if holder.version == HeldVersion::Any => "its file has an unknown version",
-        Reason::Unchecked
-            if reported
-                .is_some_and(|reads| reads.files.is_empty() && reads.last_read.is_some()) =>
-        {
-            "its node is too old to find all processes"
-        }
         Reason::Unchecked => "its node could not inspect all processes",
         Reason::Revocation { .. } => "the node has not confirmed the revocation",
         Reason::OfflineCache => "the node may start a task from its cache",

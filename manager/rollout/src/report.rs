@@ -12,7 +12,7 @@ use keyhole_evidence::{NO_CONTAINER, is_in_project};
 use keyhole_state::problems::FallbackOutlook;
 use keyhole_state::{
     Finding, FindingKind, OwnerRef, Platform, ReplicaRef, Rollout, RolloutChange, ScopedState,
-    Service, Task,
+    Service,
 };
 
 pub use self::canary::{CanaryJudge, CanaryVerdict};
@@ -209,7 +209,7 @@ impl<'a> Report<'a> {
         let mut notes = Vec::new();
         // A refused notification is the summary.
         if refused_notification(&self.facts).is_none() {
-            notes.extend(self.replica_warning());
+            notes.extend(self.restart_warning());
         }
         if let Some(failure) = &self.assessment.progress.failure
             && failure.finding.kind == FindingKind::FirstRunFailed
@@ -262,19 +262,6 @@ impl<'a> Report<'a> {
             self.location(unit)
         );
         (text, format!("systemctl restart {}", shell_quote(&unit.name)))
-    }
-
-    /// Why a canary does not count as healthy, for the CLI of 0.4. `None` if it does.
-    pub fn canary_finding(&self, canary: &Task) -> Option<(FindingKind, String)> {
-        let all = self.facts.replicas.all.iter();
-        let mut replicas = all.filter(|replica| replica.id.task == canary.id).peekable();
-        if replicas.peek().is_none() {
-            let node = self.hostname(canary.node);
-            let text = format!("node {node} reports no running program of the canary");
-            return Some((FindingKind::Missing, text));
-        }
-        let finding = replicas.find_map(|replica| replica.status.finding())?;
-        Some((finding.kind, self.describe(finding)))
     }
 
     /// Whether no server is healthy, and that is not just because they are starting.

@@ -244,7 +244,6 @@ operator_api! {
     secret_status(ObjectRequest) -> SecretDelivery: SecretStatus, secret_status::secret_status;
     secret_statuses(SecretStatusesRequest) -> SecretDeliveryList: SecretStatus, secret_status::secret_statuses;
     rollout_status(RolloutStatusRequest) -> RolloutList: SecretStatus, rollouts::status;
-    list_old_versions(ListRequest) -> OldVersionList: ListOldVersions, secret_status::old_versions;
     ask_rotation(AskRotationRequest) -> RotationList: AskRotation, rotations::request_rotation;
     list_rotations(ListRequest) -> RotationList: ListRotations, rotations::list;
     rotate_at_source(RotateAtSourceRequest) -> RotateAtSourceReply: RotateAtSource, rotations::step;

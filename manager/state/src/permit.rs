@@ -52,7 +52,7 @@ macro_rules! actions {
 
 actions! {
     Read:
-        ListSecrets InspectSecret SecretStatus ListOldVersions ListProblems WatchDelivery ListRotations
+        ListSecrets InspectSecret SecretStatus ListProblems WatchDelivery ListRotations
         ListServices InspectService ServiceTasks
         ListNodes InspectNode NodeTasks Search;
     ReadAudit:

@@ -52,7 +52,6 @@ pub(crate) async fn every_operator_rpc(
         inspect_secret ObjectRequest,
         secret_status ObjectRequest,
         secret_statuses SecretStatusesRequest,
-        list_old_versions ListRequest,
         list_problems ListProblemsRequest,
         watch_delivery WatchDeliveryRequest,
         ask_rotation AskRotationRequest,

@@ -204,8 +204,13 @@ impl<'a> Cell<'a> {
         let fields = self.items(InputPurpose::Apply, &self.name.clone(), value).await;
         let write =
             follow_store_request::Write { item: Some(item), seen, adopt: false, fields, dry_run };
-        let reply = self.operator.follow_store(request(follow_store_request::Step::Write(write)));
-        Ok(reply.await?.into_inner().changed.remove(0))
+        let all = follow_store_request::WriteAll { items: vec![write] };
+        let reply = self.operator.follow_store(request(follow_store_request::Step::WriteAll(all)));
+        let mut reply = reply.await?.into_inner();
+        match reply.refused.pop() {
+            Some(refusal) => Err(Status::failed_precondition(refusal.why)),
+            None => Ok(reply.changed.remove(0)),
+        }
     }
 
     async fn inspect(&mut self) -> v1::SecretInfo {

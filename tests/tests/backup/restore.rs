@@ -489,15 +489,6 @@ fn only_a_stored_backup_counts_as_the_last_backup() {
     assert!(stored.starts_with("20"), "{stored}");
     let done = "\"action\":\"cluster.backup\"";
     assert_eq!(audit(cluster.data()).matches(done).count(), 1);
-
-    block_on(async {
-        let mut api = Operator::connect(cluster.socket()).await.unwrap().api();
-        let request =
-            v1::BackupRequest { recipients: vec![recipient.clone()], ..Default::default() };
-        api.backup(request).await.unwrap();
-    });
-    assert_ne!(last(), stored);
-    assert_eq!(audit(cluster.data()).matches(done).count(), 2);
 }
 
 /// G22: a restore detects every changed bit and every truncation of a backup. The error has one

@@ -68,18 +68,17 @@ fn another_user_gets_its_own_home_unless_the_caller_chose_one() {
 
 #[test]
 #[ignore = "needs root"]
-fn a_user_gets_its_own_group_unless_a_secret_needs_the_old_one() {
+fn a_user_gets_its_own_group_unless_gid_names_another() {
     let test_env = TestEnv::new();
     let systemd = Systemd::boot(&test_env, &[]);
     systemd.start_manager("one");
     systemd.ok("systemctl start keyhole-node && keyhole node status --wait");
     systemd.ok("groupadd -g 702 report && useradd -r -u 701 -g report report");
-    for (grant, ids, groups, warns) in [
-        ("gid=701,mode=0444", "--uid 701", "702", false),
-        ("uid=701,gid=701,mode=0440", "--uid 701", "702", false),
-        ("uid=0,gid=701,mode=0440", "--uid 701", "701", true),
-        ("gid=701", "--uid 701 --gid 701", "701", false),
-        ("gid=4242", "--uid 4242", "4242", false),
+    for (grant, ids, groups) in [
+        ("gid=701,mode=0444", "--uid 701", "702"),
+        ("gid=4242", "--uid 4242", "4242"),
+        ("uid=701,gid=701,mode=0440", "--uid 701", "702"),
+        ("uid=0,gid=701,mode=0440", "--uid 701 --gid 701", "701"),
     ] {
         systemd
             .ok(&format!("keyhole service update web --secret-add source=pw,target=db/pw,{grant}"));
@@ -87,6 +86,7 @@ fn a_user_gets_its_own_group_unless_a_secret_needs_the_old_one() {
             "keyhole run --service web {ids} -- sh -c 'id -G; cat /run/secrets/db/pw'"
         ));
         assert_eq!(output.stdout, format!("{groups}\none"), "{grant} {ids}: {}", output.stderr);
-        assert_eq!(output.stderr.contains("add --gid 701"), warns, "{grant} {ids}");
     }
+    let output = systemd.log_in("keyhole run --service web --uid 701 --env PW=db/pw -- true");
+    assert!(output.code == 125 && output.stderr.contains("add --gid"), "{output:?}");
 }

@@ -314,33 +314,6 @@ fn a_manifest_in_sops_is_decoded_unless_a_sync_has_its_old_names() {
 
 #[test]
 #[ignore = "scripts/test-stores installs SOPS"]
-fn a_repeated_import_of_a_manifest_updates_the_names_that_exist() {
-    let shop = SyncFixture::new();
-    let import_as = |name: &str, password: &str| {
-        let manifest = format!("metadata: {{name: {name}}}\nstringData: {{pw: {password}}}");
-        encrypt(&shop, &format!("apiVersion: v1\nkind: Secret\n{manifest}"));
-        let output = import(&shop, "sops path=shop.yaml admin=key --force");
-        assert_eq!(output.code, 0, "{output:?}");
-        output
-    };
-    let value = |name| shop.value(name).unwrap();
-    shop.machine.secret("once.stringData.pw", "one");
-    shop.machine.secret("once.metadata.name", "db");
-    assert_eq!(
-        import_as("db", "two").stdout,
-        "once.metadata.name: unchanged, version 1\nonce.stringData.pw: rotated, version 2\n"
-    );
-
-    shop.machine.secret("once.db.pw", "as imported by 0.4");
-    import_as("db", "three");
-    assert_eq!([value("once.stringData.pw"), value("once.db.pw")], ["three", "three"]);
-
-    assert!(import_as("cache", "four").stderr.contains("Secret with another name"));
-    assert_eq!([value("once.stringData.pw"), value("once.cache.pw")], ["three", "four"]);
-}
-
-#[test]
-#[ignore = "scripts/test-stores installs SOPS"]
 fn every_byte_comes_from_sops_intact_or_is_refused() {
     let shop = SyncFixture::new();
     let all = Vec::from_iter(0..=u8::MAX);

@@ -160,10 +160,6 @@ async fn confirm_stored(
     first: &v1::BackupPart,
 ) {
     let Some(header) = &first.header else { return };
-    // An older manager records the backup as soon as it starts.
-    if !first.unconfirmed {
-        return;
-    }
     let request = v1::BackupRequest { stored: header.at, ..Default::default() };
     if let Err(status) = manager.api.backup(request).await {
         console.warn(&format!(

@@ -322,7 +322,7 @@ fn epoch(cluster: &v1::ClusterInfo, now: u64) -> String {
     text
 }
 
-/// `None` if the manager is too old to report when the key was created.
+/// `None` if the time of the key's creation was not stored.
 fn key_age(at: u64, now: u64) -> Option<String> {
     (at != 0).then(|| format!("created {}", time::ago(at, now).to_lowercase()))
 }

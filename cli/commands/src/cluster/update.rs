@@ -90,13 +90,6 @@ impl ClusterUpdateArgs {
         };
         let cluster = send_confirmed(console, self.force, send).await?.into_inner();
         cluster.warnings.iter().for_each(|warning| console.warn(warning));
-        // A manager before 0.2 ignores the request for a level.
-        if self.level.is_some_and(|level| cluster.level < level) {
-            return Err(Failure::new(
-                "this manager is older than 0.2 and does not support cluster levels; upgrade it \
-                 first",
-            ));
-        }
 
         console.line(&cluster.id)?;
         match self.autolock {

@@ -2,7 +2,7 @@
 //! cluster's managers.
 
 use clap::Args;
-use keyhole_client::manager::{ManagerClient, failure_about, object_request, removed_name};
+use keyhole_client::manager::{ManagerClient, failure_about, object_request};
 use keyhole_client::options::global::GlobalOptions;
 use keyhole_proto::v1;
 use keyhole_terminal::console::{Console, for_each};
@@ -159,7 +159,7 @@ impl ManagerSelection {
         let cluster = manager.api.cluster_status(v1::ClusterStatusRequest {}).await;
         let remove = async |console: &mut Console, name: &str| {
             let removed = manager.api.remove_manager(object_request(name)).await?.into_inner();
-            console.line(&removed_name(removed, name))
+            console.line(&removed.name)
         };
         let (removed, outcome) = for_each(console, &self.managers, remove).await;
         if let Ok(cluster) = cluster

@@ -1,7 +1,7 @@
 //! `keyhole node ls`, `inspect`, `update`, `ps` and `rm`: commands about the cluster's nodes.
 
 use clap::{Args, ValueEnum};
-use keyhole_client::manager::{ManagerClient, failure_about, object_request, removed_name};
+use keyhole_client::manager::{ManagerClient, failure_about, object_request};
 use keyhole_client::options::global::GlobalOptions;
 use keyhole_client::options::labels::{self, Label};
 use keyhole_domain::time_argument;
@@ -57,9 +57,6 @@ pub(crate) async fn list(
     let mut manager = ManagerClient::connect(global).await?;
     let with_expired = options.filters.iter().any(selects_expired);
     let list = manager.api.list_nodes(v1::ListNodesRequest { with_expired }).await?.into_inner();
-    if with_expired && !list.with_expired {
-        console.warn("this manager is older than 0.7, and does not list expired nodes");
-    }
     let mut nodes = list.nodes;
     nodes.retain(|node| {
         let subject = FilterSubject {
@@ -340,7 +337,7 @@ impl NodeRmArgs {
                      keyhole cluster join-token --rotate node",
                 );
             }
-            console.line(&removed_name(removed, name))
+            console.line(&removed.name)
         };
         let (_, outcome) = for_each(console, &self.nodes, remove).await;
         outcome

@@ -181,7 +181,7 @@ fn set_reads_command(
     reads: ReadPattern,
 ) -> String {
     let source = if task.template.is_empty() { &secret.name } else { &task.template };
-    // Older managers do not report the target, and a template may be outside the caller's scope.
+    // A revoked file has no target, and a template may be outside the caller's scope.
     if task.target.is_empty() || source.parse::<SecretName>().is_err() {
         return format!("set reads={reads} on its grant");
     }

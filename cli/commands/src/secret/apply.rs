@@ -75,7 +75,6 @@ impl SecretApplyArgs {
         }
 
         let options = if self.template { self.value.for_templates() } else { self.value };
-        let names: Vec<String> = items.iter().map(|item| item.name.clone()).collect();
         let verb = if self.template { "apply --template" } else { "apply" };
         let values = values::read(verb, items, options, console)?;
 
@@ -98,8 +97,8 @@ impl SecretApplyArgs {
         .await?;
 
         if self.dry_run {
-            for (name, planned) in names.iter().zip(&applied) {
-                console.print(&planned.preview(name))?;
+            for planned in &applied {
+                console.print(&planned.preview())?;
                 planned.secret.warnings.iter().for_each(|text| console.warn(text));
             }
             return Ok(());
@@ -124,10 +123,10 @@ impl SecretApplyArgs {
         let is_unchanged = applied.iter().all(|outcome| outcome.change != SecretChange::Rotated);
         let changed: Vec<_> = applied.into_iter().map(|applied| applied.secret).collect();
         console.print(&result_lines(&changed))?;
-        self.expiry.print_warnings(console, &changed);
+        values::print_warnings(console, &changed);
         if !canaries.is_empty() {
             let canaries: Vec<_> = canaries.into_iter().map(|outcome| outcome.secret).collect();
-            self.expiry.print_warnings(console, &canaries);
+            values::print_warnings(console, &canaries);
             return self.canary.run(global, manager, &canaries, &self.wait, console).await;
         }
         self.wait.for_unchanged(is_unchanged).run(&mut manager, console, &changed).await

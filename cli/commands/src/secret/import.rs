@@ -1,7 +1,5 @@
 //! `keyhole secret import`: a one-time copy from a `.env` file or an external store.
 
-mod sops_names;
-
 use std::collections::BTreeMap;
 use std::io::Read;
 use std::path::{Path, PathBuf};
@@ -91,17 +89,6 @@ impl SecretImportArgs {
         };
 
         let mut manager = ManagerClient::connect(global).await?;
-        // An older manager would commit the dry run.
-        if !manager.seal_recipient().await?.knows_origins {
-            return Err(Failure::new(
-                "this manager is older than 0.3, and cannot import; upgrade the managers",
-            ));
-        }
-        if self.from.as_deref() == Some("sops") {
-            let store = self.store(&section)?;
-            sops_names::add_old_names(&mut manager, &sources, &store, &mut items, &mut walk)
-                .await?;
-        }
         items.retain(|item| !item.secrets.is_empty());
         let accepted = self.check_items(&mut manager, items, &request, &mut walk).await?;
         write_batches(&mut manager, &accepted, &request, &mut walk, console).await?;
@@ -285,7 +272,7 @@ async fn write_batches(
                 if applied.iter().any(|secret| secret.change == SecretChange::Rotated) {
                     rotations += 1;
                 }
-                console.print(&render_applied(batch, &applied, request.dry_run))?;
+                console.print(&render_applied(&applied, request.dry_run))?;
                 walk.warnings.extend(applied.into_iter().flat_map(|done| done.secret.warnings));
             }
             Err(failure) if !is_item_failure(&failure) => return Err(failure),
@@ -299,10 +286,9 @@ async fn write_batches(
     Ok(())
 }
 
-fn render_applied(items: &[NamedItem], applied: &[AppliedSecret], is_dry_run: bool) -> String {
+fn render_applied(applied: &[AppliedSecret], is_dry_run: bool) -> String {
     if is_dry_run {
-        let secrets = items.iter().flat_map(|item| &item.secrets).zip(applied);
-        return secrets.map(|((name, _), planned)| planned.preview(name.as_str())).collect();
+        return applied.iter().map(AppliedSecret::preview).collect();
     }
     let lines: String = applied.iter().map(|secret| format!("{secret}\n")).collect();
     lines + &result_lines(&Vec::from_iter(applied.iter().map(|done| done.secret.clone())))

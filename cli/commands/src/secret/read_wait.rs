@@ -176,14 +176,6 @@ impl PollResult {
         for node in &status.silent {
             self.silent.push(format!("{name}: {node}, which has not reported why a task exited"));
         }
-        // No rollout knows of such a task, because it has ended.
-        if let Some(exit) = status.ends.iter().find(|exit| !exit.is_in_rollout) {
-            self.unknown.push(format!(
-                "{name}: a program of {} has exited, and its node or the cluster level is too old \
-                 to judge that",
-                exit.service
-            ));
-        }
         if status.previous != 0 {
             self.previous.push((name.clone(), status.previous));
         }

@@ -32,7 +32,7 @@ fn uses_unexpected(task: &v1::TaskDelivery) -> Verdict {
 }
 
 fn unknown_reason(task: &v1::TaskDelivery) -> &str {
-    if task.doubt.is_empty() { "the manager is too old to report reads" } else { &task.doubt }
+    if task.doubt.is_empty() { "its node has reported no reads" } else { &task.doubt }
 }
 
 /// The last read of a task, or that of a process with an old version.
@@ -412,11 +412,23 @@ mod tests {
         }
     }
 
-    fn secret(tasks: Vec<v1::TaskDelivery>) -> v1::SecretDelivery {
-        let mut secret =
-            v1::SecretDelivery { name: "db".into(), current: 8, tasks, ..Default::default() };
-        keyhole_wire::task_status::judge_for_older_manager(&mut secret);
-        secret
+    /// Adds the manager's judgement to the facts of each task.
+    fn secret(mut tasks: Vec<v1::TaskDelivery>) -> v1::SecretDelivery {
+        use keyhole_domain::{TaskStatus, Version};
+        use keyhole_wire::task_status::{judgement, verdict_from_proto};
+
+        for task in &mut tasks {
+            let status = TaskStatus {
+                is_connected: task.connected,
+                file: Version::new(task.version),
+                entitled: Version::new(task.entitled),
+                is_revoked: task.is_revoked,
+                last_read: task.reads.as_ref().and_then(|reads| Version::new(reads.version)),
+                outdated: verdict_from_proto(task.outdated()),
+            };
+            task.judgement = Some(judgement(status, Version::new(8).unwrap(), None));
+        }
+        v1::SecretDelivery { name: "db".into(), current: 8, tasks, ..Default::default() }
     }
 
     #[test]

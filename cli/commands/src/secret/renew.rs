@@ -42,12 +42,10 @@ pub(super) async fn run(
     let request = v1::AskRotationRequest { secrets: names.clone(), now: revoke_immediately };
     let requested =
         manager.api.ask_rotation(request).await.map_err(|status| match status.code() {
-            // If the secret has no source, the file argument is missing. Managers before 0.2 do not
-            // support sources.
-            Code::FailedPrecondition | Code::Unimplemented if !revoke_immediately => {
-                // Only a manager that has found the secret confirms that the argument is a name.
+            // If the secret has no source, the file argument is missing.
+            Code::FailedPrecondition if !revoke_immediately => {
                 let name = match names.as_slice() {
-                    [name] if status.code() == Code::FailedPrecondition => name.as_str(),
+                    [name] => name.as_str(),
                     _ => "NAME",
                 };
                 Failure::usage(remedy::FILE_REQUIRED)

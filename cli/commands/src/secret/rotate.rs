@@ -98,14 +98,14 @@ impl SecretRotateArgs {
         .await?;
 
         if self.canary.is_enabled() {
-            self.expiry.print_warnings(console, &changed.secrets);
+            values::print_warnings(console, &changed.secrets);
             return self.canary.run(global, manager, &changed.secrets, &self.wait, console).await;
         }
         for secret in &changed.secrets {
             console.line(&format!("{}: version {}", secret.name, secret.version))?;
         }
         console.print(&secrets::result_lines(&changed.secrets))?;
-        self.expiry.print_warnings(console, &changed.secrets);
+        values::print_warnings(console, &changed.secrets);
         self.wait.run(&mut manager, console, &changed.secrets).await
     }
 }

@@ -69,7 +69,7 @@ impl SecretStatusArgs {
         let mut delivery = self.fetch(&mut manager).await?;
         let mut outcome = Ok(());
         if self.wait.is_enabled() {
-            let changed = [last_change(&delivery)?];
+            let changed = [last_change(&delivery)];
             outcome = self.wait.resume(&mut manager, console, &changed).await;
             delivery = self.fetch(&mut manager).await?;
         }
@@ -142,17 +142,14 @@ fn print_summary(delivery: &v1::SecretDelivery, console: &mut Console) {
     }
 }
 
-fn last_change(delivery: &v1::SecretDelivery) -> Result<v1::SecretChanged, Failure> {
-    let revision = delivery.revision.ok_or_else(|| {
-        Failure::new("this manager is too old for 'secret status --wait': upgrade it to 0.4")
-    })?;
-    Ok(v1::SecretChanged {
+fn last_change(delivery: &v1::SecretDelivery) -> v1::SecretChanged {
+    v1::SecretChanged {
         id: delivery.id.clone(),
         name: delivery.name.clone(),
         version: delivery.current,
-        revision: Some(revision),
+        revision: delivery.revision,
         ..Default::default()
-    })
+    }
 }
 
 /// Returns one entry for each task.

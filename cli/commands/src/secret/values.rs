@@ -53,21 +53,10 @@ impl ExpiryOption {
             ))),
         }
     }
+}
 
-    /// Prints the manager's warnings, and warns if the manager has ignored `--expires`.
-    pub(super) fn print_warnings(self, console: &mut Console, changed: &[v1::SecretChanged]) {
-        changed.iter().flat_map(|secret| &secret.warnings).for_each(|text| console.warn(text));
-        if self.expires.is_none() {
-            return;
-        }
-        for secret in changed.iter().filter(|secret| secret.expires_at == 0) {
-            console.warn(&format!(
-                "the manager did not record when {0} expires: upgrade it if 'keyhole manager ls' shows a version \
-                 before 0.2, then repeat this with 'keyhole secret apply'",
-                secret.name
-            ));
-        }
-    }
+pub(super) fn print_warnings(console: &mut Console, changed: &[v1::SecretChanged]) {
+    changed.iter().flat_map(|secret| &secret.warnings).for_each(|text| console.warn(text));
 }
 
 /// A secret and the file with its value.

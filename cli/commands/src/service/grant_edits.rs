@@ -1,7 +1,5 @@
 //! The rule of `--secret-add`: if the service has that secret at that target, the given options
 //! change and the others stay. Otherwise it gets a new file.
-//!
-//! The client merges, so that a manager of the previous release refuses an edit that it cannot do.
 
 use keyhole_domain::{FileMode, GrantEdit, SHORT_ID_LEN, Target, Version, Window, shell_quote};
 use keyhole_proto::v1;

@@ -107,9 +107,7 @@ impl PageContext<'_> {
             return Ok(Vec::new());
         }
         let request = v1::SecretStatusesRequest { secrets };
-        let mut statuses = self.manager.api.secret_statuses(request).await?.into_inner().deliveries;
-        statuses.iter_mut().for_each(keyhole_wire::task_status::judge_for_older_manager);
-        Ok(statuses)
+        Ok(self.manager.api.secret_statuses(request).await?.into_inner().deliveries)
     }
 
     /// Never deferred, because the page must not advise a reload after a failed rollout.

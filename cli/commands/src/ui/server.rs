@@ -275,7 +275,7 @@ async fn render(route: &Route, ctx: &mut PageContext<'_>) -> Result<Page, Failur
 fn is_unavailable(failure: &Failure) -> bool {
     !matches!(
         failure.grpc_code(),
-        Some(Code::NotFound | Code::InvalidArgument | Code::PermissionDenied | Code::Unimplemented)
+        Some(Code::NotFound | Code::InvalidArgument | Code::PermissionDenied)
     )
 }
 
@@ -286,9 +286,6 @@ fn error_page(failure: &Failure) -> Page {
             "Permission denied",
             "The web UI has the role and scope of the context that started it.",
         ),
-        Some(Code::Unimplemented) => {
-            ("This manager is too old", "Upgrade the managers to 0.4 or later.")
-        }
         Some(Code::NotFound | Code::InvalidArgument) => {
             ("Not found", "It may have been removed, or be outside your scope.")
         }

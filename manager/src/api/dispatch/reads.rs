@@ -70,7 +70,7 @@ pub(super) async fn write(
 
 fn audit_event(state: &State, node: NodeId, at: u64, read: &v1::ReportedRead) -> Read {
     let service = state.find_service(&read.service, LookupIntent::Grant);
-    // Nodes before 0.4 send only the name.
+    // A file that an older node has left may have only the name.
     let id = read.secret_id.parse().ok().or_else(|| state.secret_id(&read.secret.parse().ok()?));
     let secret = id.and_then(|id| SecretRef::lookup(state, id));
     let value = id.and_then(|id| SecretVersionRef::stored(state, id, Version::new(read.version)?));

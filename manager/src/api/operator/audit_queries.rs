@@ -67,11 +67,7 @@ pub(super) async fn query(
 
     match query.kind() {
         AuditKind::Unused => return Ok(unused_grants(manager, by, &query, answer).await),
-        AuditKind::Exposed => {
-            // Managers of 0.3 do not filter these rows.
-            answer.rows.retain(|row| matches_filter(&query.secret, &row.secret));
-            still_in_use::complete(manager, by, &mut answer).await?;
-        }
+        AuditKind::Exposed => still_in_use::complete(manager, by, &mut answer).await?,
         _ => {}
     }
     Ok(answer)

@@ -1,8 +1,8 @@
 //! Streams a backup to an operator in chunks. The backup is one file, encrypted with `age`.
 //!
 //! Invariant: the audit log records a backup before its first byte is sent. A backup counts as
-//! the cluster's last backup only when the client has stored it, unless the client is of an older
-//! version. Keys leave this process only encrypted with `age`.
+//! the cluster's last backup only when the client has stored it. Keys leave this process only
+//! encrypted with `age`.
 
 mod chunks;
 
@@ -47,15 +47,10 @@ pub(super) async fn start(
     let encryption = manager.view(&by, |state| {
         BackupEncryption::requested(&by, state, &manager.audit, &request, opener)
     })?;
-    let v1::BackupRequest { recipients, confirms, .. } = request;
+    let recipients = request.recipients;
 
     let at = clock::now();
-    if confirms {
-        manager.audit.record_backup_start(by.actor(), &recipients);
-    } else {
-        let command = Command::NoteBackup { recipients: recipients.clone() };
-        manager.propose_at(&by, at, command).await?;
-    }
+    manager.audit.record_backup_start(by.actor(), &recipients);
 
     // Both deriving a key from the passphrase and the rows need much memory, so one follows the other.
     let encryptor = tokio::task::spawn_blocking(move || encryption.encryptor())
@@ -68,14 +63,13 @@ pub(super) async fn start(
             let first = v1::BackupPart {
                 header: Some(backup.header().clone()),
                 data: Vec::new().into(),
-                unconfirmed: confirms,
+                unconfirmed: true,
             };
             let mut out = ChunkWriter::new(chunks.clone(), first, READER_TIMEOUT);
             backup.write(encryptor, &mut out)
         });
         match written {
-            Ok(()) if confirms => remember_unconfirmed(&manager, at, recipients),
-            Ok(()) => {}
+            Ok(()) => remember_unconfirmed(&manager, at, recipients),
             // A client that has disconnected needs no answer.
             Err(error) => {
                 let _ = chunks.blocking_send(Err(internal("cannot create the backup", error)));

@@ -85,8 +85,6 @@ impl LockedApi {
             cluster: self.0.cluster.to_string(),
             manager: self.0.sealed.identity().manager.clone(),
             public_key: self.0.input.public().to_vec().into(),
-            // The unlock key is the only value.
-            sequences: false,
             ..v1::SealKey::default()
         })
     }

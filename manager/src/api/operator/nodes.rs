@@ -7,7 +7,6 @@ use std::ops::Bound;
 
 use keyhole_domain::NodeId;
 use keyhole_proto::v1;
-use keyhole_state::plan::file_loss::FileLoss;
 use keyhole_state::plan::labels::edit_labels;
 use keyhole_state::{Availability, Command, LookupIntent, Node, NodeChange, State};
 use keyhole_wire::status::question;
@@ -79,13 +78,6 @@ pub(super) async fn update(
         let command = Command::ChangeNode { id, change };
         Reply::Ok(((id, preview::file_loss(manager, by, [&command], request.ask)?), command))
     };
-    if request.spare_tasks {
-        let (_, command) = plan()?;
-        if let Some(loss) = manager.view(by, |state| FileLoss::preview(state, [&command])) {
-            let spared_tasks = u32::try_from(loss.tasks()).unwrap_or(u32::MAX);
-            return Ok(v1::NodeInfo { spared_tasks, ..v1::NodeInfo::default() });
-        }
-    }
     let ((id, warnings), _) = manager.propose_from_state(by, plan).await?;
     let sessions = ClusterSessions::gather_detailed(manager).await;
     manager.view(by, |state| match state.nodes().get(&id) {
@@ -190,7 +182,6 @@ pub(super) fn info(sessions: &ClusterSessions, state: &State, node: &Node) -> v1
         revision: Some(revision_out(session.revision)),
         version: session.peer.version,
         tasks: u32::try_from(tasks).unwrap_or(u32::MAX),
-        spared_tasks: 0,
         warnings: Vec::new(),
         away_since,
         away_before: clock::nanos_ago(sessions.shortest_uptime()).max(node.joined_at.0),

@@ -11,7 +11,7 @@ use keyhole_domain::{SecretId, ServiceId};
 use keyhole_proto::v1::{self, replica_info, rollout_info};
 use keyhole_rollout::{Phase, ReplicaState, Report};
 use keyhole_state::problems::ProblemFacts;
-use keyhole_state::{FindingKind, LookupIntent, Rollout, Scope, ScopedState, State};
+use keyhole_state::{LookupIntent, Rollout, Scope, ScopedState, State};
 use tonic::Status;
 
 use super::canaries;
@@ -218,15 +218,6 @@ fn info(scoped: ScopedState<'_>, observed: &ObservedRollout) -> Option<v1::Rollo
         let is_open = phase != rollout_info::Phase::Healthy || awaited_witness.is_some();
         return is_open.then_some(v1::RolloutInfo { awaited_witness, ..info });
     }
-    let canaries =
-        state.tasks_of_service(service.id).with_ended().filter(|task| state.is_canary(task));
-    let doubts = canaries.filter_map(|task| {
-        let (kind, text) = report.canary_finding(task)?;
-        Some((
-            task.id.to_string(),
-            rollout_info::Doubt { text, is_monitored: kind == FindingKind::Monitored },
-        ))
-    });
     Some(v1::RolloutInfo {
         service: service.name.to_string(),
         summary: report.summary(),
@@ -236,7 +227,6 @@ fn info(scoped: ScopedState<'_>, observed: &ObservedRollout) -> Option<v1::Rollo
         is_notifying: report.is_notifying(),
         restart_warning: report.restart_warning(),
         silent_node: report.silent_node(),
-        canary_doubts: doubts.collect(),
         needs_witness: report.needs_witness(),
         awaited_witness: report.awaited_witness(),
         is_paused: report.assessment.progress.pause.is_some(),

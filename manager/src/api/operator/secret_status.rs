@@ -2,8 +2,7 @@
 //!
 //! The *carriers* of a secret are the secret itself and the secrets rendered from it by templates.
 //!
-//! Invariant: each holder that blocks `--wait=read` has an entry among the tasks, or counts as hidden. So
-//! the CLIs of older releases wait for it, too.
+//! Invariant: each holder that blocks `--wait=read` has an entry among the tasks, or counts as hidden.
 
 mod rows;
 
@@ -232,41 +231,4 @@ fn recently_ended<'a>(
     let tasks = state.users_of(secret.id).flat_map(|user| state.ended_tasks(user.id));
     tasks
         .filter(move |task| task.end.as_ref().is_some_and(|end| !end.rejected && end.at.0 >= since))
-}
-
-/// The old versions that are still in use, as far as the caller may see them. Only the CLI of 0.2 asks.
-pub(super) async fn old_versions(
-    manager: &Manager,
-    by: &Authorized<act::ListOldVersions>,
-    _: v1::ListRequest,
-) -> Result<v1::OldVersionList, Status> {
-    let nodes = manager.view(by, |state| state.nodes().keys().copied().collect());
-    let answers = node_reports::poll_nodes(manager, v1::ReadsQuestion::default(), &nodes).await;
-    manager.read_scoped(by, |scoped| {
-        let holders = answers
-            .iter()
-            .flat_map(|(node, answer)| node_reports::reported_holders(scoped.state, node, answer));
-        let mut versions: Vec<_> =
-            holders.filter_map(|(secret, holder)| old_version(scoped, secret, &holder)).collect();
-        versions.dedup();
-        Ok(v1::OldVersionList { versions })
-    })
-}
-
-fn old_version(
-    scoped: ScopedState<'_>,
-    secret: &Secret,
-    holder: &Holder,
-) -> Option<v1::OldVersion> {
-    if scoped.secret(secret.id).is_none() || !HolderCheck::Status.is_blocked_by(&holder.reason) {
-        return None;
-    }
-    Some(v1::OldVersion {
-        secret: secret.name.to_string(),
-        service: scoped.service(holder.service_id?)?.name.to_string(),
-        hostname: scoped.state.nodes().get(&holder.node?)?.hostname.clone(),
-        version: holder.version.exact().filter(|held| *held != secret.current)?.get(),
-        current: secret.current.get(),
-        since: secret.current_since().0,
-    })
 }

@@ -8,13 +8,13 @@ use std::collections::BTreeMap;
 use keyhole_domain::SectionName;
 use keyhole_proto::v1;
 use keyhole_proto::v1::follow_store_request::Step;
-use keyhole_state::{Rejection, State};
+use keyhole_state::State;
 use tonic::Status;
 
 use self::write::write_items;
 use crate::authz::{Authorized, act};
 use crate::manager::Manager;
-use crate::status::{invalid, rejected};
+use crate::status::invalid;
 
 type By = Authorized<act::FollowStore>;
 type Reply<T> = Result<T, Status>;
@@ -34,16 +34,6 @@ pub(super) async fn sync_step(
         Step::Known(section) => {
             let section = authorize_section(by, &section)?;
             reply.known = manager.view(by, |state| known_items(state, &section));
-        }
-        Step::Write(write) => {
-            reply = write_items(manager, by, std::slice::from_ref(&write)).await?;
-            // A rotator of 0.3 sends no address, and would print the planned versions as written ones.
-            if write.dry_run && write.item.is_some_and(|item| item.address.is_none()) {
-                reply.changed.clear();
-            }
-            if let Some(refusal) = reply.refused.pop() {
-                return Err(Status::failed_precondition(refusal.why));
-            }
         }
         Step::WriteAll(all) => reply = write_items(manager, by, &all.items).await?,
         Step::Report(mut report) => {

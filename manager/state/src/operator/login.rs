@@ -192,9 +192,7 @@ impl LoginRule {
                  repository_id=42",
             );
         }
-        if self.has_only_choices()
-            && PublicIssuer::find(issuer).is_some_and(|issuer| issuer.refuses_choices)
-        {
+        if self.has_only_choices() && self.has_public_issuer() {
             return Err(ANY_REPOSITORY);
         }
         if SINGLE_CLAIMS.iter().any(|name| self.values(name).len() > 1) {
@@ -339,6 +337,8 @@ mod tests {
             ("https://token.actions.githubusercontent.com", "sub", "repo:a/b:pull_request", true),
             ("https://token.actions.githubusercontent.com/company", "environment", "prod", true),
             ("https://id", "ref", "other", false),
+            ("https://agent.buildkite.com", "build_branch", "main", false),
+            ("https://codeberg.org/api/actions", "workflow", "deploy.yml", false),
         ] {
             let mut rule = rule("ref", "main");
             rule.settings.issuer = issuer.into();
@@ -360,9 +360,8 @@ mod tests {
             ("https://gitlab.com/", "runner_id", "1", true),
             ("https://gitlab.com", "groups_direct", "ops", false),
             ("https://agent.buildkite.com", "pipeline_slug", "deploy", true),
-            ("https://agent.buildkite.com", "build_branch", "main", true),
             ("https://agent.buildkite.com", "organization_slug", "acme", false),
-            ("https://codeberg.org/api/actions", "ref", "refs/heads/main", true),
+            ("https://codeberg.org/api/actions", "run_number", "7", true),
             ("https://codeberg.org/api/actions", "repository", "a/b", false),
             ("https://id", "pipeline_slug", "deploy", false),
         ] {

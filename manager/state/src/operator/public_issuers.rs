@@ -8,8 +8,6 @@ pub(super) struct PublicIssuer {
     owner_claims: &'static [&'static str],
     /// An organisation can leave its own name out of `sub`.
     has_custom_subjects: bool,
-    /// Whether 0.6.0 refused a rule with only claims such as `ref`. Scripts rely on the others.
-    pub(super) refuses_choices: bool,
 }
 
 const CODEBERG_ACTIONS: PublicIssuer = PublicIssuer {
@@ -25,7 +23,6 @@ const CODEBERG_ACTIONS: PublicIssuer = PublicIssuer {
         "workflow_ref",
     ],
     has_custom_subjects: false,
-    refuses_choices: false,
 };
 
 const PUBLIC_ISSUERS: [PublicIssuer; 5] = [
@@ -44,7 +41,6 @@ const PUBLIC_ISSUERS: [PublicIssuer; 5] = [
             "workflow_ref",
         ],
         has_custom_subjects: true,
-        refuses_choices: true,
     },
     // Everybody shares the hosted runners (`runner_id`).
     PublicIssuer {
@@ -69,7 +65,6 @@ const PUBLIC_ISSUERS: [PublicIssuer; 5] = [
             "user_login",
         ],
         has_custom_subjects: false,
-        refuses_choices: true,
     },
     // Each organisation chooses the slugs and keys of its own pipelines, steps and queues.
     PublicIssuer {
@@ -83,7 +78,6 @@ const PUBLIC_ISSUERS: [PublicIssuer; 5] = [
             "sub",
         ],
         has_custom_subjects: false,
-        refuses_choices: false,
     },
     CODEBERG_ACTIONS,
     PublicIssuer {

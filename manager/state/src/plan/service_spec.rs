@@ -33,21 +33,11 @@ pub struct GrantArgs<'a> {
     pub pinned: Option<Version>,
     pub reads: &'a str,
     pub window_seconds: Option<u32>,
-    /// Whether the client has merged this with the grant at its target. Clients before 0.6 send
-    /// defaults for what the operator has left out, which must not replace an owner or a mode.
+    /// Whether the client has merged this with the grant at its target. Otherwise, a duplicate is an error.
     pub replaces: bool,
 }
 
 impl GrantArgs<'_> {
-    /// Whether it replaces the grant at its target. For clients before 0.6, a duplicate stays an error.
-    fn is_edit(&self, added: &GrantRequest, present: &Grant) -> bool {
-        if self.replaces {
-            return present.secret == added.secret;
-        }
-        present.is_same_file(added)
-            && (present.reads != added.reads || self.window_seconds.is_some())
-    }
-
     pub fn resolve(&self, scoped: ScopedState<'_>) -> Result<GrantRequest, PlanError> {
         let secret = scoped.find_secret(self.source, LookupIntent::Grant)?;
         let target = self.target.unwrap_or(secret.name.as_str());
@@ -115,7 +105,7 @@ pub struct UpdateArgs<'a> {
     pub pods_rm: &'a [String],
     pub pods_add: &'a [String],
     pub update: Option<UpdateConfig>,
-    /// Clients before 0.6 send the other settings without it.
+    /// Whether `update` leaves the failure action as it is.
     pub keeps_failure_action: bool,
     /// Whether running tasks keep their current grants.
     pub keep_running: bool,
@@ -227,13 +217,10 @@ impl UpdateArgs<'_> {
         let mut by_target: BTreeMap<&Target, usize> =
             kept.iter().map(|grant| &grant.target).zip(0..).collect();
         for args in &self.secret_add {
-            let mut added = args.resolve(scoped)?;
+            let added = args.resolve(scoped)?;
             match by_target.remove(&added.target) {
-                Some(index) if args.is_edit(&added, kept[index]) => {
-                    if args.window_seconds.is_none() {
-                        added.window = kept[index].window;
-                    }
-                    grants[index] = added;
+                Some(index) if args.replaces && kept[index].secret == added.secret => {
+                    grants[index] = added
                 }
                 _ => grants.push(added),
             }
@@ -341,14 +328,9 @@ mod tests {
     fn only_a_merged_grant_may_change_an_existing_file() {
         let (mut cluster, _) = TestCluster::with_secrets(["db"]);
         let web = cluster.create_service("web", &[grant("db")]);
-        let secret_add = vec![GrantArgs { reads: "each-use", ..grant("db") }];
-        let add = UpdateArgs { secret_add, ..Default::default() };
-        let grants = &cluster.update(web, add.clone()).unwrap().spec.grants;
-        assert!(matches!(grants[..], [Grant { reads: ReadPattern::EachUse, .. }]));
-        assert!(matches!(cluster.update(web, add.clone()), Err(PlanError::Rejected(_))));
         for replaces in [false, true] {
             let secret_add = vec![GrantArgs { uid: 7, replaces, ..grant("db") }];
-            let outcome = cluster.update(web, UpdateArgs { secret_add, ..add.clone() });
+            let outcome = cluster.update(web, UpdateArgs { secret_add, ..Default::default() });
             assert_eq!(outcome.ok().map(|web| web.spec.grants[0].uid), replaces.then_some(7));
         }
     }

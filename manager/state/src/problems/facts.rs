@@ -60,7 +60,6 @@ pub struct LateOpens {
     /// The name and pid of the last process.
     pub program: String,
     pub pid: u32,
-    /// Nodes before 0.6 do not report it.
     pub at: Option<Timestamp>,
 }
 

@@ -129,4 +129,3 @@ fn nodes_are_found_by_their_name_in_any_case_until_they_are_replaced() {
     let found = Vec::from_iter(cluster.state.namesakes("One").map(|node| node.id));
     assert_eq!(found, [2, 3].map(|n| NodeId::from_entropy(id(n))));
 }
-

@@ -478,7 +478,6 @@ fn open_answers(mut client: Client) -> mpsc::Sender<v1::ReadsAnswer> {
         };
         tokio::select! {
             () = forward => {}
-            // An older manager sends no polls, and refuses this call.
             ended = client.tell_reads(ReceiverStream::new(sent)) => {
                 tracing::debug!(?ended, "the stream of reader reports was closed");
             }
@@ -585,7 +584,7 @@ async fn unconfirmed_head(
     audit_head.wait_for(|last| *last != confirmed).await.map(|last| *last)
 }
 
-/// Reports the head of the audit log. Older managers ignore it.
+/// Reports the head of the audit log.
 async fn report_audit(
     mut client: Client,
     shown_revision: Revision,

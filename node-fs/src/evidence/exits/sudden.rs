@@ -10,7 +10,7 @@ use serde::{Deserialize, Serialize};
 
 use super::{Exit, ExitLog, Table, WATCH_NANOS};
 use crate::kernel::clock::now;
-use crate::kernel::process_handle::{TICK_NANOS, started_at};
+use crate::kernel::process_handle::TICK_NANOS;
 
 const SUDDEN_PERIOD: Duration = Duration::from_secs(2);
 /// A node can have 100,000 files, so longer lists are kept only as long as a sudden exit needs them.
@@ -96,20 +96,6 @@ impl Table {
 }
 
 impl ExitLog {
-    /// Whether an exit of the task's main process would be sudden now.
-    pub fn crash_watch(&self, task: TaskId) -> v1::Trial {
-        let table = self.table.lock();
-        if table.searching.contains(&task) {
-            return v1::Trial::OfOldProcess;
-        }
-        let versions = table.versions.get(&task).filter(|versions| versions.is_new_at(now()));
-        match versions.zip(table.watched_processes(task).map(started_at).min()) {
-            None => v1::Trial::None,
-            Some((versions, oldest)) if versions.are_newer_than(oldest) => v1::Trial::OfOldProcess,
-            Some(_) => v1::Trial::OfNewProcess,
-        }
-    }
-
     /// The sudden exits of the last minutes, after a version of this secret or of any.
     pub fn sudden_exits(&self, secret: Option<SecretId>) -> Vec<v1::ProgramEnd> {
         self.collect_exits(|table, run| table.has_new_version(run.task));

@@ -92,7 +92,6 @@ impl ReaderTracker {
                 if secret.is_some() {
                     reads.has_window = windows.has_window(task.id);
                     reads.rereads = rereads.remove(&task.id);
-                    reads.set_trial(self.exits.crash_watch(task.id));
                 }
                 if let Some((secret, grant)) = edited {
                     reads.openers = openers::find(self, &view, builder.search, task, secret, grant);

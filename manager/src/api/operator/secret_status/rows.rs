@@ -47,13 +47,13 @@ impl RowEncoder<'_> {
         let task = key.task.and_then(|task| state.running_or_ended_task(&task));
         let on_rotate = grant.and_then(|(service, _)| service.spec.labels.value(OnRotate::LABEL));
         let canary = self.secret.canary.as_ref().map(|canary| canary.version);
-        let details = self.details(key, task);
+        let details = self.details(key);
         let workload = details
             .iter()
             .flat_map(|reads| [&reads.unit, &reads.container])
             .find(|name| !name.is_empty())
             .cloned();
-        // To an older CLI, reads without holders would mean "nobody".
+        // Reads without holders would mean "nobody".
         let reads = if status.outdated == Verdict::Unknown { None } else { details };
         let holders = outdated.into_iter().filter_map(process_out).collect();
         v1::TaskDelivery {
@@ -98,17 +98,13 @@ impl RowEncoder<'_> {
 
     /// What the node says about the task, such as its unit and its last read, with the secret's versions
     /// in place of the carrier's.
-    fn details(&self, key: RowKey<'_>, task: Option<&Task>) -> Option<v1::SecretReads> {
+    fn details(&self, key: RowKey<'_>) -> Option<v1::SecretReads> {
         let mut reads = (*self.reads.get(&key.carrier)?.get(&(key.node, key.task?))?).clone();
         let carrier = ContainingSecret::new(self.scoped.state, key.carrier, self.secret);
         let readers = reads.readers.iter_mut().map(|reader| &mut reader.version);
         for number in readers.chain(&mut reads.shown).chain([&mut reads.version]) {
             let held = Version::new(*number).and_then(|version| carrier.contents(version)?.exact());
             *number = held.map_or(0, Version::get);
-        }
-        let is_new = task.is_some_and(|task| task.claimed_at >= self.secret.current_since());
-        if is_new && reads.trial() == v1::Trial::OfOldProcess {
-            reads.set_trial(v1::Trial::OfNewProcess);
         }
         Some(reads)
     }
