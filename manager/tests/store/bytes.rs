@@ -260,8 +260,7 @@ fn creation_never_replaces_a_store_and_survives_interruption() {
     open_dir(dir.path(), &kek).unwrap();
     let names: HashSet<_> =
         fs::read_dir(dir.path()).unwrap().map(|e| e.unwrap().file_name()).collect();
-    assert_eq!(names, ["store.redb", "snapshot-1", "log-1", "mark-1"].map(Into::into).into());
-    fs::remove_file(dir.path().join("store.redb")).unwrap();
+    assert_eq!(names, ["snapshot-1", "log-1", "mark-1"].map(Into::into).into());
     fs::remove_file(dir.path().join("snapshot-1")).unwrap();
     let lost = Store::create(dir.path(), &identity(), &kek).unwrap_err();
     assert_eq!(lost, again, "a lost store is not made again");

@@ -10,9 +10,7 @@ const FILES: [&str; 3] = ["snapshot-2", "log-2", "mark-2"];
 fn image() -> Files {
     let disk = new_disk();
     let _store = filled(&disk);
-    let mut files = disk.files();
-    files.remove("store.redb");
-    files
+    disk.files()
 }
 
 fn changed(files: &Files, name: &str, change: impl FnOnce(&mut Vec<u8>)) -> MemDisk {
@@ -127,9 +125,6 @@ fn a_missing_or_foreign_file_is_reported() {
     }
     let renamed = files.into_iter().map(|(name, bytes)| (name.replace('2', "3"), bytes));
     refused(&MemDisk::with_files(renamed.collect()), "snapshot-3", "renamed");
-    let mut only_notice = new_disk().files();
-    only_notice.retain(|name, _| name == "store.redb");
-    refused(&MemDisk::with_files(only_notice), "snapshot-N", "all missing");
 }
 
 #[test]

@@ -110,7 +110,7 @@ fn fail(disk: &MemDisk, seed: u64, after: u64, fault: Fault) -> bool {
         };
         let now = content(&store).unwrap();
         assert!(now == model.acknowledged || now == model.tried, "{what}: something is lost");
-        assert_eq!(names(&image).len(), 4, "{what}: {:?}", names(&image));
+        assert_eq!(names(&image).len(), 3, "{what}: {:?}", names(&image));
         // What the store has shown once must survive the next power failure.
         wait(|done| store.flush(done)).unwrap();
         assert!(reopen(&image.after_power_loss(|| false)) == Ok(now), "{what}: lost later");

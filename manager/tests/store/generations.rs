@@ -25,7 +25,7 @@ fn changes_until_the_switch_are_in_the_new_log() {
     store.local_put(LOCAL, Some(secret(b"new")), Box::new(drop));
     store.save_committed(Some(at(2, 6)));
     wait(|done| store.switch_generation(next, done)).unwrap();
-    assert_eq!(names(&disk), ["log-3", "mark-3", "snapshot-3", "store.redb"]);
+    assert_eq!(names(&disk), ["log-3", "mark-3", "snapshot-3"]);
     let now = reopen(&disk.after_power_loss(|| false)).unwrap();
     assert_eq!(now, content(&store).unwrap());
     assert_eq!((indexes(&now), now.vote.unwrap()), (vec![5, 6], b"new vote".to_vec()));
@@ -123,5 +123,5 @@ fn a_store_that_has_failed_gets_no_new_generation() {
     disk.state().fault = Some((0, Fault::Io));
     let error = append(&store, vec![row(1, 1, b"lost")]).unwrap_err();
     assert_eq!(wait(|done| store.switch_generation(next, done)), Err(error));
-    assert_eq!(names(&disk), ["log-1", "mark-1", "snapshot-1", "store.redb"]);
+    assert_eq!(names(&disk), ["log-1", "mark-1", "snapshot-1"]);
 }

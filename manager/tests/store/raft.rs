@@ -445,7 +445,7 @@ async fn a_full_disk_aborts_compaction_but_not_commits() {
     assert!(names(&disk).contains(&"log-1".to_owned()) && raft.status().snapshot.is_none());
     disk.state().nearly_full = false;
     assert!(raft.wait_status(TIMEOUT, |_| raft.compaction_error().is_none()).await);
-    assert_eq!(names(&disk), ["log-2", "mark-2", "snapshot-2", "store.redb"]);
+    assert_eq!(names(&disk), ["log-2", "mark-2", "snapshot-2"]);
     raft.shutdown().await.unwrap();
 }
 

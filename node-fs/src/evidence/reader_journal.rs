@@ -76,17 +76,10 @@ impl JournaledReaders {
         let ((format, writer), rest): ((u32, WorkerId), _) =
             postcard::take_from_bytes(&bytes).ok()?;
         // A worker that dies while it starts may not be counted.
-        if writer.run != worker.run || writer.starts + 1 < worker.starts {
+        if format != FORMAT || writer.run != worker.run || writer.starts + 1 < worker.starts {
             return None;
         }
-        let (mut table, mut rest): (Readers, _) = match format {
-            FORMAT => postcard::take_from_bytes(rest).ok()?,
-            1 => {
-                let (old, rest) = postcard::take_from_bytes::<ReadersFormat1>(rest).ok()?;
-                (old.into(), rest)
-            }
-            _ => return None,
-        };
+        let (mut table, mut rest): (Readers, _) = postcard::take_from_bytes(rest).ok()?;
         // Only the last change can be cut off. The kernel repeats that open, or fails it.
         while let Ok((change, next)) = postcard::take_from_bytes(rest) {
             table.apply(&change);
@@ -106,7 +99,7 @@ impl JournaledReaders {
             Some(encoded) => stamp(data_dir, node, 1, encoded),
             None => stamp(data_dir, node, FORMAT, &postcard::to_vec(&saved.table).ok()?),
         };
-        (saved.stamp == expected.ok()?).then_some(saved.table)
+        (saved.stamp == expected).then_some(saved.table)
     }
 
     pub fn new(table: Readers, memory: File, worker: WorkerId) -> Self {
@@ -139,10 +132,10 @@ impl JournaledReaders {
         }
     }
 
-    /// Saves the table for the node's next start. Call this after the legacy task list was written.
+    /// Saves the table for the node's next start.
     pub fn persist(&self, data_dir: &Path, node: &str) -> io::Result<()> {
         let encoded = postcard::to_vec(&self.table).map_err(io::Error::other)?;
-        let stamp = stamp(data_dir, node, FORMAT, &encoded)?;
+        let stamp = stamp(data_dir, node, FORMAT, &encoded);
         StateFile::new(data_dir).save(&SavedReaders {
             stamp,
             table: self.table.clone(),
@@ -179,12 +172,14 @@ impl JournaledReaders {
     }
 }
 
-/// Binds a table to this node, and to the mtime of the legacy task list. An earlier release knows
-/// nothing of the table, but it removes or rewrites that list.
-fn stamp(data_dir: &Path, node: &str, format: u32, table: &[u8]) -> io::Result<[u8; 32]> {
-    let list = std::fs::metadata(data_dir.join(LEGACY_FILE))?;
-    let context = format!("{format} {node} {}.{}\n", list.mtime(), list.mtime_nsec());
-    Ok(Sha256::new_with_prefix(context).chain_update(table).finalize().into())
+/// Binds a table to this node. Releases up to 0.7 also bind it to the mtime of the task list that they
+/// write just before.
+fn stamp(data_dir: &Path, node: &str, format: u32, table: &[u8]) -> [u8; 32] {
+    let context = match std::fs::metadata(data_dir.join(LEGACY_FILE)) {
+        Ok(list) => format!("{format} {node} {}.{}\n", list.mtime(), list.mtime_nsec()),
+        Err(_) => format!("{format} {node}\n"),
+    };
+    Sha256::new_with_prefix(context).chain_update(table).finalize().into()
 }
 
 #[cfg(test)]
@@ -213,22 +208,17 @@ mod tests {
     }
 
     #[test]
-    fn a_table_of_format_1_is_taken_over_from_the_file_and_from_the_journal() {
+    fn a_table_of_format_1_is_taken_over_from_the_file() {
         let released = include_bytes!("../../../tests/fixtures/golden/node-files-0.5/readers");
         let saved: SavedReaders = crate::memory::state_file::decode(released).unwrap();
         let encoded = &saved.format_1.unwrap()[..];
         let dir = tempfile::tempdir().unwrap();
         let dir = dir.path();
         std::fs::write(dir.join(LEGACY_FILE), "").unwrap();
-        let file = [&stamp(dir, "one", 1, encoded).unwrap(), encoded].concat();
+        let file = [&stamp(dir, "one", 1, encoded), encoded].concat();
         std::fs::write(dir.join(SavedReaders::NAME), file).unwrap();
         let table = JournaledReaders::take_persisted(dir, "one").unwrap();
         assert!(table.tasks().iter().any(|task| table.last_reads(*task).next().is_some()));
-
-        let memory = tempfile::tempfile().unwrap();
-        let header = postcard::to_vec(&(1_u32, FIRST)).unwrap();
-        memory.write_all_at(&[&header, encoded].concat(), 0).unwrap();
-        assert_eq!(JournaledReaders::replay(&memory, FIRST), Some(table));
     }
 
     #[test]
@@ -237,14 +227,13 @@ mod tests {
         let dir = dir.path();
         let readers = journal();
         let found = |node| JournaledReaders::take_persisted(dir, node);
-        std::fs::write(dir.join(LEGACY_FILE), "").unwrap();
         readers.persist(dir, "one").unwrap();
         assert_eq!(found("one").as_ref(), Some(readers.table()));
         assert_eq!(found("one"), None);
         readers.persist(dir, "one").unwrap();
         assert_eq!(found("two"), None, "it has joined again");
         readers.persist(dir, "one").unwrap();
-        File::open(dir.join(LEGACY_FILE)).unwrap().set_modified(std::time::UNIX_EPOCH).unwrap();
+        std::fs::write(dir.join(LEGACY_FILE), "").unwrap();
         assert_eq!(found("one"), None, "an older program has run");
     }
 }

@@ -130,8 +130,7 @@ impl MountPoint {
     }
 }
 
-/// The [`MountPoint::id`] of the directory for which a node created this mount. Version 0.1.0 had
-/// another number here, without a dot.
+/// The [`MountPoint::id`] of the directory for which a node created this mount.
 pub(crate) fn mount_point_id(entry: &MountEntry) -> Option<&str> {
     entry.source.to_str()?.splitn(3, '-').nth(2).filter(|id| id.contains('.'))
 }
@@ -479,40 +478,6 @@ fn refuse_inside(directory: &Path, wanted: &Path) -> Result<(), MountError> {
     }
 }
 
-/// What is left of the mounts of earlier nodes.
-#[derive(Debug, PartialEq, Eq)]
-pub enum StaleMounts {
-    /// All were removed.
-    Removed,
-    /// One is still there, because a container has bound it.
-    Bound,
-}
-
-/// Whether the mount at `path` has to stay after its node has stopped, because a container has
-/// bound it. This is so only for mounts of version 0.1.0: the next node finds the container's dead
-/// mount only by the one that is still here.
-pub(crate) fn is_bound(connection: u32, path: &Path) -> io::Result<bool> {
-    let here = |entry: &MountEntry| {
-        entry.fs_type == FS_TYPE && entry.minor == connection && entry.root == Path::new("/")
-    };
-    let elsewhere = |entry: &MountEntry| here(entry) && entry.mount_point != path;
-    let node_mounts = mountinfo::read()?;
-    if node_mounts.iter().any(|entry| here(entry) && mount_point_id(entry).is_some()) {
-        return Ok(false);
-    }
-
-    let root = mountinfo::top_mount_at(&node_mounts, Path::new("/"));
-    let is_container = |mounts: &[MountEntry]| {
-        let facts = |entry: &MountEntry| (entry.minor, entry.root.clone(), entry.source.clone());
-        mountinfo::top_mount_at(mounts, Path::new("/")).map(facts) != root.map(facts)
-    };
-    let others = mountinfo::other_namespaces();
-    Ok(node_mounts.iter().any(elsewhere)
-        || others.iter().map(|namespace| &namespace.mounts).any(|mounts| {
-            mounts.iter().any(elsewhere) || (is_container(mounts) && mounts.iter().any(here))
-        }))
-}
-
 /// The node's mount on this machine. Waits until the supervisor has attached it.
 pub(crate) fn wait_until_attached(mount: &OwnedFd) -> io::Result<MountEntry> {
     let id = mountinfo::mount_id_of(mount)?;
@@ -548,31 +513,27 @@ pub(crate) fn has_stale_mounts(mount: &OwnedFd, path: &Path) -> io::Result<bool>
     Ok(mountinfo::read()?.iter().chain(others).any(is_other))
 }
 
-/// Detaches the mounts that a node left at `path`, until one is bound elsewhere. This path must be
-/// absolute and without symbolic links. It is an error if the node still runs, or if something else
-/// is mounted there.
-pub fn remove_stale(path: &Path) -> Result<StaleMounts, MountError> {
+/// Detaches the mounts that a node left at `path`. This path must be absolute and without symbolic
+/// links. It is an error if the node still runs, or if something else is mounted there.
+pub fn remove_stale(path: &Path) -> Result<(), MountError> {
     let entries = mountinfo::read().map_err(io_error("read /proc/self/mountinfo"))?;
     if mountinfo::top_mount_at(&entries, path).is_none() {
-        return Ok(StaleMounts::Removed);
+        return Ok(());
     }
     let _lock = lock(path)?;
     detach_stale(path)
 }
 
 /// As [`remove_stale`], for the holder of the lock.
-fn detach_stale(path: &Path) -> Result<StaleMounts, MountError> {
+fn detach_stale(path: &Path) -> Result<(), MountError> {
     for _ in 0..MAX_STALE {
         let entries = mountinfo::read().map_err(io_error("read /proc/self/mountinfo"))?;
         let Some(top) = mountinfo::top_mount_at(&entries, path) else {
-            return Ok(StaleMounts::Removed);
+            return Ok(());
         };
         if top.fs_type != FS_TYPE {
             let fs_type = top.fs_type.clone();
             return Err(MountError::Occupied { path: path.to_owned(), fs_type });
-        }
-        if is_bound(top.minor, path).map_err(io_error("read the mounts of other processes"))? {
-            return Ok(StaleMounts::Bound);
         }
         rustix::mount::unmount(path, UnmountFlags::DETACH | UnmountFlags::NOFOLLOW)
             .map_err(system_error(describe("remove the stale mount on", path)))?;

@@ -24,7 +24,7 @@ use crate::kernel::processes;
 
 /// The directory with the files of the tasks.
 const DIR: &str = "tasks";
-/// The file in which earlier versions stored all tasks.
+/// The file in which 0.1 stored all tasks. Releases up to 0.7 also write it when they stop.
 pub(crate) const LEGACY_FILE: &str = "tasks.json";
 const FORMAT: u32 = 1;
 
@@ -314,7 +314,7 @@ impl TaskRegistry {
     /// Continues with the tasks of the previous worker.
     pub fn resume(dir: &Path, boot: String, tasks: impl IntoIterator<Item = Task>) -> Self {
         let mut registry = Self::empty(dir, boot);
-        // The file is only for an older program. If it stays, the next start would trust it.
+        // A stopping node of 0.7 leaves this file. If it stays, the next start would trust it.
         let _missing = std::fs::remove_file(dir.join(LEGACY_FILE));
         for task in tasks {
             registry.insert(task);
@@ -443,20 +443,6 @@ impl TaskRegistry {
         let stored = TaskFile { format: FORMAT, boot, tasks, sha256: None, service_id };
         write(&self.file(task.id), stored)
     }
-}
-
-/// Also writes the task list in the legacy format, as `3df7d90` reads it. Call this when the node
-/// stops, so that the tasks keep their files if the operator goes back to that release. The next
-/// start removes the file.
-pub fn write_legacy_list(dir: &Path, tasks: &LiveTasks) -> Result<(), RegistryError> {
-    let tasks = tasks
-        .values()
-        .filter(|task| task.cgroup().is_some())
-        .map(|task| StoredTask::from(&**task))
-        .collect();
-    let stored =
-        TaskFile { format: FORMAT, boot: boot_id()?, tasks, sha256: None, service_id: None };
-    write(&dir.join(LEGACY_FILE), stored)
 }
 
 /// The files with tasks in a data directory, with the legacy file first.

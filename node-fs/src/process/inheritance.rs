@@ -231,10 +231,8 @@ impl WorkerInheritance {
         die_with(manifest.supervisor, take(&[LIFE])?)?;
 
         let plugins = named(&[PLUGIN, OWN_PLUGIN]).map(|fd| fd.map(UnixListener::from));
-        // An older supervisor has no such memory.
-        let own_readers = || memfd_with("keyhole-readers", b"").map_err(unusable(READERS));
         Ok(Self {
-            readers: File::from(named(&[READERS]).next().unwrap_or_else(own_readers)?),
+            readers: File::from(take(&[READERS])?),
             device: take(&[DEVICE])?,
             mount: take(&[MOUNT])?,
             init: read_whole(take(&[INIT])?).map_err(unusable(INIT))?,

@@ -71,8 +71,8 @@ enum Request {
     Publish { directory: String, at: PathBuf },
     /// Mounts the filesystem in place of the dead ones of earlier nodes, wherever they are. `tasks`
     /// has the directories of all live tasks. If the task is a volume, it also has the path on the
-    /// machine. The other tasks have `cgroups`.
-    Repair { tasks: BTreeMap<String, Option<PathBuf>>, cgroups: Vec<PathBuf>, has_files: bool },
+    /// machine.
+    Repair { tasks: BTreeMap<String, Option<PathBuf>>, has_files: bool },
     /// Removes what is mounted there, and the directory.
     Withdraw { at: PathBuf },
     /// Makes the kernel forget all names in the directory of an ended task.
@@ -204,12 +204,11 @@ impl Mounter {
     /// node. Until the tasks have their files, it fails where a mount inside a volume would be
     /// lost.
     pub fn repair(&self, tasks: &LiveTasks, has_files: bool) -> io::Result<()> {
-        let cgroups = tasks.values().filter_map(|task| Some(task.cgroup()?.path.clone())).collect();
         let tasks = tasks
             .values()
             .map(|task| (directory_name(task.id), task.volume().map(Path::to_owned)))
             .collect();
-        self.send_one(&Request::Repair { tasks, cgroups, has_files })
+        self.send_one(&Request::Repair { tasks, has_files })
     }
 
     /// Removes the mounts of nodes from a path, and then the empty directory.

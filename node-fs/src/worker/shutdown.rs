@@ -11,7 +11,6 @@ use crate::cluster::agent::StopKind;
 use crate::evidence::audit::Audit;
 use crate::evidence::exits::ExitLog;
 use crate::evidence::readers::ReaderTracker;
-use crate::memory::registry::write_legacy_list;
 use crate::process::meter::RequestMeter;
 use crate::serve::mounter::Mounter;
 use crate::serve::waiting::WaitingRequests;
@@ -88,13 +87,6 @@ pub(super) async fn exit_on_signal(
 
     // Stop serving, and save what the next worker or node needs.
     let _paused = tasks.updater().published_view().pause();
-    if is_node_stopping && let Err(error) = write_legacy_list(&data_dir, &tasks.updater().tasks()) {
-        tracing::warn!(
-            %error,
-            "cannot save the task list in the old format; running tasks would lose their secrets \
-             after a downgrade"
-        );
-    }
     cleanup.meter.drain(FUSE_DRAIN_TIMEOUT);
     if is_node_stopping
         && let Err(error) = cleanup.readers.persist(&data_dir, cleanup.node.as_str())

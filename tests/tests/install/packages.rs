@@ -181,16 +181,18 @@ fn the_package_adopts_a_manual_installation() {
     machine.ok(
         "printf 'one\\n' | keyhole secret create pw - && keyhole service create pw --secret pw",
     );
-    start_reader(&machine);
     let cluster = machine.ok(FIND_ID);
 
     machine.ok("cd /tmp/test && apt install ./keyhole.deb");
+    machine.ok("keyhole node status --wait");
+    start_reader(&machine);
     assert_eq!(machine.ok("ls /etc/systemd/system | grep 'keyhole.*[et]$' | wc -l"), "0\n");
     for unit in ["keyhole-manager.service", "keyhole-node.service", "keyhole-plugin.socket"] {
         let state = machine
             .ok(&format!("systemctl show -P FragmentPath -P UnitFileState -P ActiveState {unit}"));
         assert_eq!(state, format!("active\n/lib/systemd/system/{unit}\nenabled\n"));
     }
+    machine.wait_until("100 reads", "[ $(docker logs reader 2>&1 | wc -l) -gt 100 ]");
     stop_reader(&machine);
     assert_eq!(machine.ok(FIND_ID), cluster);
 

@@ -298,7 +298,7 @@ fn a_manager_recovers_from_a_kill_during_a_database_rewrite() {
         .map(|entry| entry.unwrap().file_name().into_string().unwrap())
         .collect();
     left.sort();
-    assert_eq!(left, ["audit", "kek", "log-7", "mark-7", "snapshot-7", "store.redb"]);
+    assert_eq!(left, ["audit", "kek", "log-7", "mark-7", "snapshot-7"]);
 }
 
 /// With autolock, `--force-new-cluster` works only after the manager is unlocked. The new cluster

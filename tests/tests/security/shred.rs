@@ -118,7 +118,7 @@ fn current_keys_cannot_decrypt_copies_from_before_a_shred() {
         let files = fs::read_dir(manager.data()).unwrap().map(|file| file.unwrap().file_name());
         let mut files = Vec::from_iter(files);
         files.sort();
-        assert_eq!(files, ["audit", "kek", "log-2", "mark-2", "snapshot-2", "store.redb"]);
+        assert_eq!(files, ["audit", "kek", "log-2", "mark-2", "snapshot-2"]);
         let rows = decrypt_rows(manager.data(), kek).unwrap();
         assert!(rows.len() > 3, "{} rows", rows.len());
         for row in &rows {

@@ -221,7 +221,7 @@ impl Claim {
         if let Some(mount) = &self.record.mount {
             match remove_stale(mount) {
                 // A mount that is in use stays.
-                Ok(_) | Err(MountError::Served { .. }) => {}
+                Ok(()) | Err(MountError::Served { .. }) => {}
                 Err(error) => return Err(Failure::new(error)),
             }
         }

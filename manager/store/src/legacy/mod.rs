@@ -1,8 +1,8 @@
 //! Migrates a store of format 1, which is the database `store.redb` with `store.mark`. Only this
 //! module uses redb. It can be removed when no supported release writes that format.
 //!
-//! Afterwards, `store.redb` is a *notice*: a database that only says "format 2". Older programs then
-//! ask for a newer keyhole. A new directory gets the notice, too.
+//! Afterwards, `store.redb` is a *notice*: a database that only says "format 2". Its rename is the
+//! migration's commit point.
 //!
 //! Invariant: the old file is never changed, and is the store until the notice replaces it.
 mod cipher;
@@ -109,6 +109,12 @@ fn header(disk: &dyn Disk, file: &str) -> Result<SealedStore, StoreError> {
 impl PreparedGeneration {
     /// Makes the first generation of a directory the store.
     pub fn install_first(mut self) -> Result<(), StoreError> {
+        self.files.keep = true;
+        finish_install(&*self.files.disk)
+    }
+
+    /// As [`Self::install_first`], in place of a store of format 1.
+    fn replace_legacy(mut self) -> Result<(), StoreError> {
         write_notice(&*self.files.disk)?;
         self.files.keep = true;
         install_notice(&*self.files.disk)

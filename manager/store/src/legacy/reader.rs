@@ -51,7 +51,7 @@ pub(crate) fn migrate(
     kek: &Kek,
     load: RowLoader<'_>,
 ) -> Result<(), StoreError> {
-    catch_redb_panic(&disk.name(STORE), || copy(disk, kek, load))?.install_first()?;
+    catch_redb_panic(&disk.name(STORE), || copy(disk, kek, load))?.replace_legacy()?;
     tracing::info!(
         folder = disk.dir(),
         "migrated the database to format 2, which older versions cannot open"

@@ -82,11 +82,18 @@ fn a_list_of_format_1_is_restored() {
     assert_eq!(digest.len(), 64 + "\"\n}".len(), "with its digest");
 }
 
-/// An operator goes back to an older program, which reads only the old file, and later upgrades
-/// again.
+/// Writes the list that a stopping node of 0.7 leaves, and that is all that 0.1 has.
+fn write_legacy_list(dir: &Path, tasks: &LiveTasks) -> Result<(), RegistryError> {
+    let listed = tasks.values().filter(|task| task.cgroup().is_some());
+    let tasks = listed.map(|task| StoredTask::from(&**task)).collect();
+    let stored =
+        TaskFile { format: FORMAT, boot: boot_id()?, tasks, sha256: None, service_id: None };
+    write(&dir.join(LEGACY_FILE), stored)
+}
+
 #[test]
 #[ignore = "needs root"]
-fn a_downgrade_and_upgrade_keep_the_tasks() {
+fn the_list_of_an_earlier_release_decides_which_tasks_are_left() {
     let dir = tempfile::tempdir().unwrap();
     let scratch = scratch();
     let restore = || TaskRegistry::restore(dir.path(), boot_id().unwrap(), &scratch.root).unwrap();

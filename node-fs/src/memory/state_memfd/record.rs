@@ -222,14 +222,8 @@ impl TryFrom<v1::NodeState> for SavedState {
         let revision = records::revision(state.revision);
         let values = state.values.into_iter().map(|held| {
             let key = records::value_key(held.key.as_ref())?;
-            // Earlier builds did not store the incarnation, because they had values of only one
-            // incarnation.
-            let incarnation = match held.incarnation {
-                0 => revision.incarnation,
-                stored => stored,
-            };
             Ok((
-                ShownValue { incarnation, key },
+                ShownValue { incarnation: held.incarnation, key },
                 Extent { offset: held.offset, length: held.length },
             ))
         });

@@ -7,9 +7,7 @@ use rustix::fs::{FlockOperation, flock};
 
 use super::upgrade::ReceivedFds;
 use super::{SupervisorError, system_error};
-use crate::kernel::mount::{
-    AttachedMount, FuseControl, MountError, MountPoint, Superblock, is_bound,
-};
+use crate::kernel::mount::{AttachedMount, FuseControl, MountError, MountPoint, Superblock};
 use crate::kernel::security_policy::{self, DEFAULT_CONTEXT};
 use crate::memory::handles::HandleCounts;
 use crate::memory::resend_counts::ResendCounts;
@@ -154,20 +152,8 @@ impl FuseConnection {
         }
     }
 
-    /// Detaches the mount, unless a container has bound it. The next mount reaches the container
-    /// only on top of this one.
     pub(super) fn detach(&self) -> Result<(), MountError> {
         match &self.mount {
-            Mount::Attached(mount)
-                if mount.connection().is_some_and(|connection| {
-                    is_bound(connection, mount.path()).unwrap_or_default()
-                }) =>
-            {
-                tracing::info!(
-                    "leaving the mount in place, because a container has bind-mounted it"
-                );
-                Ok(())
-            }
             Mount::Attached(mount) => mount.detach(),
             Mount::Detached(_) | Mount::Gone => Ok(()),
         }

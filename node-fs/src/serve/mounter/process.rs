@@ -4,7 +4,6 @@
 //! Invariant: this process holds no descriptor of the FUSE connection. So if it hangs in the
 //! filesystem, the connection can still close, and this process then exits too.
 
-use std::cell::LazyCell;
 use std::collections::{BTreeMap, BTreeSet, HashSet};
 use std::io::{BufRead, BufReader, Write};
 use std::os::fd::{AsFd, OwnedFd};
@@ -24,7 +23,6 @@ use rustix::thread::{LinkNameSpaceType, move_into_link_name_space};
 use super::inner_mounts::InnerMount;
 use super::repair::{self, DeadMount, cover};
 use super::{Outcome, Rename, Request};
-use crate::kernel::cgroups::processes_below;
 use crate::kernel::mount::{FS_TYPE, wait_until_attached};
 use crate::kernel::mountinfo::{self, MountEntry};
 use crate::kernel::processes;
@@ -81,12 +79,6 @@ struct ScratchNamespace {
     mount_point: PathBuf,
 }
 
-/// The numbers of the mount namespaces in which these cgroups have processes.
-fn namespaces(cgroups: &[PathBuf]) -> BTreeSet<u64> {
-    let processes = cgroups.iter().flat_map(|cgroup| processes_below(cgroup).unwrap_or_default());
-    processes.filter_map(mountinfo::namespace_id).collect()
-}
-
 impl Process {
     /// Fails only if this process cannot continue.
     fn handle(&mut self, request: &Request) -> io::Result<Vec<Outcome>> {
@@ -111,11 +103,11 @@ impl Process {
             Request::Publish { directory, at } => vec![outcome(self.publish(directory, at)?)],
             Request::Withdraw { at } => vec![outcome(withdraw(at))],
             Request::Forget { directory } => vec![outcome(self.forget(directory))],
-            Request::Repair { tasks, cgroups, has_files } => {
-                let mut repaired = self.repair(tasks, cgroups, *has_files)?;
+            Request::Repair { tasks, has_files } => {
+                let mut repaired = self.repair(tasks, *has_files)?;
                 for _ in 1..REPAIR_ATTEMPTS {
                     if repaired.is_err() {
-                        repaired = self.repair(tasks, cgroups, *has_files)?;
+                        repaired = self.repair(tasks, *has_files)?;
                     }
                 }
                 vec![outcome(repaired)]
@@ -139,7 +131,6 @@ impl Process {
     fn repair(
         &mut self,
         tasks: &BTreeMap<String, Option<PathBuf>>,
-        cgroups: &[PathBuf],
         has_files: bool,
     ) -> io::Result<io::Result<()>> {
         let (node_mount, machine) = match wait_until_attached(&self.mount)
@@ -155,13 +146,9 @@ impl Process {
         let others = mountinfo::other_namespaces();
         let mount_tables = iter::once((None, machine.as_slice()))
             .chain(others.iter().map(|other| (Some(other), other.mounts.as_slice())));
-        // Few machines need this, and it takes long for many tasks.
-        let with_tasks = LazyCell::new(|| namespaces(cgroups));
         let found: Vec<_> = mount_tables
             .flat_map(|(other, mounts)| {
-                let has_task = || other.is_some_and(|other| with_tasks.contains(&other.number));
-                let dead =
-                    repair::find_dead(mounts, &node_mount, &machine, &directories, &has_task);
+                let dead = repair::find_dead(mounts, &node_mount);
                 let process = other.map(|other| other.process);
                 dead.into_iter().map(move |dead| (process, dead))
             })

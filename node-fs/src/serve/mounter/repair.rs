@@ -31,23 +31,15 @@ pub(super) struct DeadMount<'a> {
     pub(super) inner: Vec<&'a MountEntry>,
 }
 
-/// Finds the dead mounts in the table of a namespace. `node_mount` is the mount of this node,
-/// `machine` has the mounts of the machine, and `tasks` the directories of all live tasks.
-/// `has_task` says whether a task of this node runs in the namespace.
+/// Finds the dead mounts in the table of a namespace. `node_mount` is the mount of this node.
 pub(super) fn find_dead<'a>(
     mounts: &'a [MountEntry],
     node_mount: &MountEntry,
-    machine: &[MountEntry],
-    tasks: &BTreeSet<&str>,
-    has_task: &dyn Fn() -> bool,
 ) -> Vec<DeadMount<'a>> {
     let is_dead = |entry: &MountEntry| {
         entry.fs_type == FS_TYPE
             && entry.minor != node_mount.minor
-            && match mount_point_id(entry) {
-                Some(id) => mount_point_id(node_mount) == Some(id),
-                None => is_dead_legacy_mount(entry, node_mount, machine, tasks, has_task),
-            }
+            && mount_point_id(entry).is_some_and(|id| mount_point_id(node_mount) == Some(id))
     };
     if !mounts.iter().any(is_dead) {
         return Vec::new();
@@ -78,31 +70,6 @@ pub(super) fn find_dead<'a>(
             DeadMount { at: &top.mount_point, stack, below: next, inner: inner.collect() }
         })
         .collect()
-}
-
-/// The source of a 0.1.0 mount does not identify its mount point, so other signs must show that it
-/// belonged to this node's predecessor.
-fn is_dead_legacy_mount(
-    entry: &MountEntry,
-    node_mount: &MountEntry,
-    machine: &[MountEntry],
-    tasks: &BTreeSet<&str>,
-    has_task: &dyn Fn() -> bool,
-) -> bool {
-    match directory(entry) {
-        // A node that was killed has left its mount on the machine, below ours. A node
-        // that was stopped has left none.
-        Some("") => {
-            let mut leftovers =
-                machine.iter().filter(|mount| mount.minor == entry.minor).peekable();
-            match leftovers.peek() {
-                Some(_) => leftovers.any(|mount| mount.mount_point == node_mount.mount_point),
-                None => has_task(),
-            }
-        }
-        Some(root) => tasks.contains(task_of(root)),
-        None => false,
-    }
 }
 
 /// The mounted path, relative to the filesystem's root. The kernel appends `//deleted` to a file
