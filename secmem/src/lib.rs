@@ -12,7 +12,7 @@
 //! | [`SecretBytes`] | one value of any length | its own locked anonymous mapping |
 //! | [`Key32`] | a 32 byte key | the same, between two guard pages |
 //! | [`SecretFd`] | a key that must outlive its process | `memfd_secret`, mapped as [`MappedKey`] |
-//! | [`BouncePool`] | a value while a request is answered | one locked mapping, cut into slots |
+//! | [`BouncePool`] | a value while a request is answered | locked mappings that are reused |
 //! | [`ZeroingAllocator`] | everything else | the heap; each block is wiped when freed |
 
 mod alloc;

@@ -102,12 +102,6 @@ impl LockedMapping {
         // SAFETY: as for `as_slice`, and `&mut self` makes this the only reference.
         unsafe { slice::from_raw_parts_mut(data.as_ptr(), capacity) }
     }
-
-    /// The address of the first usable byte, for a caller that divides the memory into separate
-    /// parts.
-    pub(crate) fn data(&self) -> NonNull<u8> {
-        self.pages.data
-    }
 }
 
 impl Drop for LockedMapping {
@@ -229,7 +223,7 @@ mod tests {
             let before = vm_locked_kib();
             let mapping = LockedMapping::new(1 << 20, Guards::None).unwrap();
             assert!(vm_locked_kib() >= before + 1024);
-            let flags = smaps_flags(mapping.data().as_ptr() as usize);
+            let flags = smaps_flags(mapping.as_slice().as_ptr() as usize);
             for flag in ["lo", "dd", "wf"] {
                 assert!(flags.iter().any(|f| f == flag), "{flag} is missing in {flags:?}");
             }
@@ -239,7 +233,7 @@ mod tests {
     #[test]
     fn guard_pages_stand_on_both_sides() {
         let mapping = LockedMapping::new(32, Guards::Both).unwrap();
-        let start = mapping.data().as_ptr() as usize;
+        let start = mapping.as_slice().as_ptr() as usize;
         let end = mapping.capacity();
         for beyond in [start - 1, start + end] {
             let flags = smaps_flags(beyond);
@@ -269,7 +263,7 @@ mod tests {
     #[test]
     fn dropping_unmaps() {
         let mapping = LockedMapping::new(page_size() + 1, Guards::Both).unwrap();
-        let address = mapping.data().as_ptr() as usize;
+        let address = mapping.as_slice().as_ptr() as usize;
         assert!(!memory_at(address, 1).is_empty());
         drop(mapping);
         assert!(memory_at(address, 1).is_empty());
@@ -280,7 +274,7 @@ mod tests {
         in_own_process("mapping::tests::cached_page_is_wiped_and_stays_locked", || {
             for guards in [Guards::None, Guards::Both] {
                 let mut mapping = LockedMapping::new(100, guards).unwrap();
-                let address = mapping.data().as_ptr() as usize;
+                let address = mapping.as_slice().as_ptr() as usize;
                 mapping.as_mut_slice().fill(0x5a);
                 drop(mapping);
                 let cached = memory_at(address, page_size());
@@ -288,9 +282,13 @@ mod tests {
                 let flags = smaps_flags(address);
                 assert!(["lo", "dd", "wf"].iter().all(|flag| flags.iter().any(|f| f == flag)));
                 let next = LockedMapping::new(page_size(), guards).unwrap();
-                assert_eq!(next.data().as_ptr() as usize, address);
+                assert_eq!(next.as_slice().as_ptr() as usize, address);
                 let other = LockedMapping::new(1, guards).unwrap();
-                assert_ne!(other.data(), next.data(), "it is one holder's");
+                assert_ne!(
+                    other.as_slice().as_ptr(),
+                    next.as_slice().as_ptr(),
+                    "it is one holder's"
+                );
             }
         });
     }

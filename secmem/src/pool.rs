@@ -1,219 +1,122 @@
-//! `BouncePool`: a few buffers in locked memory, called slots. While a request is answered, the
+//! `BouncePool`: reusable buffers in locked memory, called slots. While a request is answered, the
 //! value is decrypted into one of these slots.
 //!
 //! Invariant: a slot belongs to one holder at a time, and is wiped before the next holder gets it.
-#![expect(unsafe_code, reason = "slots are disjoint parts of one mapping")]
 
 use std::fmt;
 use std::ops::{Deref, DerefMut};
-use std::slice;
-use std::sync::Arc;
 
-use parking_lot::{Condvar, Mutex, MutexGuard};
+use parking_lot::Mutex;
 
 use crate::mapping::{Guards, LockError, LockedMapping};
 use crate::wipe::memzero;
 
-/// A fixed number of buffers of equal size, in one locked mapping that is left out of core dumps.
-/// Clones share the buffers.
-#[derive(Clone)]
+/// Buffers that are locked and left out of core dumps. They are kept, because setting up a mapping
+/// for each request would be slow.
+///
+/// Locked memory is scarce. So the pool has only as many buffers as were in use at once, and each is
+/// only as large as the largest value that it has held.
+#[derive(Default)]
 pub struct BouncePool {
-    shared: Arc<SharedPool>,
-}
-
-struct SharedPool {
-    mapping: LockedMapping,
-    slot_len: usize,
-    slots: usize,
-    free: Mutex<Vec<usize>>,
-    returned: Condvar,
+    free: Mutex<Vec<LockedMapping>>,
 }
 
 impl BouncePool {
-    /// Makes `slots` buffers of `slot_len` bytes each.
-    pub fn new(slots: usize, slot_len: usize) -> Result<Self, LockError> {
-        let len = slots.checked_mul(slot_len).ok_or(LockError::TooLong { len: usize::MAX })?;
-        let shared = SharedPool {
-            mapping: LockedMapping::new(len, Guards::None)?,
-            slot_len,
-            slots,
-            free: Mutex::new((0..slots).collect()),
-            returned: Condvar::new(),
+    /// Takes a slot of `len` zero bytes.
+    pub fn take(&self, len: usize) -> Result<Slot<'_>, LockError> {
+        let free = self.free.lock().pop();
+        let mapping = match free.filter(|mapping| mapping.capacity() >= len) {
+            Some(mapping) => mapping,
+            None => LockedMapping::new(len, Guards::None)?,
         };
-        Ok(Self { shared: Arc::new(shared) })
-    }
-
-    /// The length of a slot in bytes.
-    #[must_use]
-    pub fn slot_len(&self) -> usize {
-        self.shared.slot_len
-    }
-
-    /// Takes a slot. If no slot is free, waits for one.
-    #[must_use]
-    pub fn take(&self) -> Slot {
-        let mut free = self.shared.lock_free_list();
-        loop {
-            if let Some(index) = free.pop() {
-                return self.slot(index);
-            }
-            self.shared.returned.wait(&mut free);
-        }
-    }
-
-    /// Takes a slot if one is free now.
-    #[must_use]
-    pub fn try_take(&self) -> Option<Slot> {
-        let index = self.shared.lock_free_list().pop()?;
-        Some(self.slot(index))
-    }
-
-    fn slot(&self, index: usize) -> Slot {
-        Slot { used: self.shared.slot_len, index, shared: Arc::clone(&self.shared) }
-    }
-}
-
-impl SharedPool {
-    fn lock_free_list(&self) -> MutexGuard<'_, Vec<usize>> {
-        self.free.lock()
+        Ok(Slot { pool: self, mapping: Some(mapping), len })
     }
 }
 
 impl fmt::Debug for BouncePool {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        write!(f, "BouncePool({} x {} bytes)", self.shared.slots, self.shared.slot_len)
+        f.debug_struct("BouncePool").finish_non_exhaustive()
     }
 }
 
-/// One buffer of a [`BouncePool`]. It is all zero when taken. When dropped, it is wiped and given
-/// back.
-pub struct Slot {
-    shared: Arc<SharedPool>,
-    index: usize,
-    used: usize,
+/// One buffer of a [`BouncePool`]. When dropped, it is wiped and given back.
+pub struct Slot<'a> {
+    pool: &'a BouncePool,
+    /// `None` only while the slot is dropped.
+    mapping: Option<LockedMapping>,
+    len: usize,
 }
 
-impl Slot {
-    /// Limits the wipe on drop to the first `n` bytes. The caller must not have written beyond
-    /// them.
-    pub fn set_used_len(&mut self, n: usize) {
-        self.used = n.min(self.shared.slot_len);
-    }
-}
-
-impl Deref for Slot {
+impl Deref for Slot<'_> {
     type Target = [u8];
 
     fn deref(&self) -> &[u8] {
-        let len = self.shared.slot_len;
-        // SAFETY: `index` < slots, so the part lies within the mapping, which `shared` keeps alive;
-        // the free list gave `index` to this slot alone.
-        unsafe {
-            let start = self.shared.mapping.data().add(self.index * len);
-            slice::from_raw_parts(start.as_ptr(), len)
-        }
+        self.mapping.as_ref().map_or_default(|mapping| &mapping.as_slice()[..self.len])
     }
 }
 
-impl DerefMut for Slot {
+impl DerefMut for Slot<'_> {
     fn deref_mut(&mut self) -> &mut [u8] {
-        let len = self.shared.slot_len;
-        // SAFETY: as for `deref`; `&mut self` makes this the only reference to the part.
-        unsafe {
-            let start = self.shared.mapping.data().add(self.index * len);
-            slice::from_raw_parts_mut(start.as_ptr(), len)
-        }
+        self.mapping.as_mut().map_or_default(|mapping| &mut mapping.as_mut_slice()[..self.len])
     }
 }
 
-impl Drop for Slot {
+impl Drop for Slot<'_> {
     fn drop(&mut self) {
-        let used = self.used;
-        memzero(&mut self[..used]);
-        self.shared.lock_free_list().push(self.index);
-        self.shared.returned.notify_one();
+        memzero(self);
+        self.pool.free.lock().extend(self.mapping.take());
     }
 }
 
-impl fmt::Debug for Slot {
+impl fmt::Debug for Slot<'_> {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        write!(f, "Slot({} bytes)", self.shared.slot_len)
+        write!(f, "Slot({} bytes)", self.len)
     }
 }
 
 #[cfg(test)]
 mod tests {
-    use std::sync::mpsc;
-    use std::thread;
-    use std::time::Duration;
-
     use super::*;
-    use crate::testing::{in_own_process, is_asleep, smaps_flags, vm_locked_kib};
+    use crate::testing::{in_own_process, smaps_flags, vm_locked_kib};
 
     #[test]
-    fn a_slot_comes_back_empty() {
-        let pool = BouncePool::new(1, 1000).unwrap();
-        let mut slot = pool.take();
+    fn a_slot_is_reused_and_comes_back_empty() {
+        let pool = BouncePool::default();
+        let mut slot = pool.take(10_000).unwrap();
+        let address = slot.as_ptr();
         slot.fill(0xee);
         drop(slot);
-        assert!(pool.take().iter().all(|b| *b == 0));
+        pool.take(10).unwrap().fill(0xee);
+        let slot = pool.take(10_000).unwrap();
+        assert_eq!(slot.as_ptr(), address);
+        assert_eq!(*slot, [0; 10_000]);
     }
 
     #[test]
-    fn only_the_used_part_needs_wiping() {
-        let pool = BouncePool::new(1, 1000).unwrap();
-        let mut slot = pool.take();
-        slot[..10].fill(0xee);
-        slot.set_used_len(10);
-        drop(slot);
-        assert!(pool.take().iter().all(|b| *b == 0));
-    }
-
-    #[test]
-    fn slots_do_not_overlap_and_run_out() {
-        let pool = BouncePool::new(3, 100).unwrap();
-        let mut slots: Vec<_> = (0..3).map(|_| pool.take()).collect();
+    fn slots_do_not_overlap() {
+        let pool = BouncePool::default();
+        drop(pool.take(100));
+        let mut slots = [0, 1, 2].map(|_| pool.take(100).unwrap());
         for (i, slot) in slots.iter_mut().enumerate() {
             slot.fill(i as u8 + 1);
         }
         for (i, slot) in slots.iter().enumerate() {
-            assert!(slot.iter().all(|b| *b == i as u8 + 1));
+            assert_eq!(**slot, [i as u8 + 1; 100]);
         }
-        assert!(pool.try_take().is_none());
-        slots.pop();
-        assert!(pool.try_take().is_some());
     }
 
     #[test]
-    fn take_blocks_while_the_pool_is_empty() {
-        let pool = BouncePool::new(1, 8).unwrap();
-        let held = pool.take();
-        let (sender, receiver) = mpsc::channel();
-        let waiting = pool.clone();
-        let waiter = thread::spawn(move || {
-            // SAFETY: gettid has no preconditions.
-            sender.send(unsafe { libc::gettid() }).unwrap();
-            drop(waiting.take());
-            sender.send(0).unwrap();
-        });
-        let thread = receiver.recv().unwrap();
-        while !is_asleep(thread) {
-            thread::yield_now();
-        }
-        assert!(receiver.try_recv().is_err());
-        drop(held);
-        assert_eq!(receiver.recv_timeout(Duration::from_secs(10)), Ok(0), "nobody woke it");
-        waiter.join().unwrap();
-    }
-
-    #[test]
-    fn the_whole_pool_is_locked() {
-        in_own_process("pool::tests::the_whole_pool_is_locked", || {
+    fn the_pool_locks_what_was_in_use_at_once() {
+        in_own_process("pool::tests::the_pool_locks_what_was_in_use_at_once", || {
             let before = vm_locked_kib();
-            let pool = BouncePool::new(4, 128 << 10).unwrap();
-            assert_eq!(vm_locked_kib() - before, 512);
-            let flags = smaps_flags(pool.take().as_ptr() as usize);
-            assert!(flags.iter().any(|f| f == "lo") && flags.iter().any(|f| f == "dd"));
+            let pool = BouncePool::default();
+            assert_eq!(vm_locked_kib(), before);
+            for (kib, locked_kib) in [(128, 128), (128, 128), (256, 256), (1, 256)] {
+                let slot = pool.take(kib << 10).unwrap();
+                assert_eq!(vm_locked_kib() - before, locked_kib);
+                let flags = smaps_flags(slot.as_ptr() as usize);
+                assert!(flags.iter().any(|f| f == "lo") && flags.iter().any(|f| f == "dd"));
+            }
         });
     }
 }

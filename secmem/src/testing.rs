@@ -114,9 +114,3 @@ pub(crate) fn closes_on_exec(fd: i32) -> bool {
     assert!(flags >= 0);
     flags & libc::FD_CLOEXEC != 0
 }
-
-/// Whether the thread sleeps in a system call.
-pub(crate) fn is_asleep(thread: i32) -> bool {
-    let stat = fs::read_to_string(format!("/proc/self/task/{thread}/stat")).unwrap();
-    stat.rsplit_once(')').unwrap().1.trim_start().starts_with('S')
-}

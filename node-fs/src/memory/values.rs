@@ -21,8 +21,6 @@ use parking_lot::RwLock;
 
 use crate::memory::value_memory::{Extent, HeldBytes, ValueMemory};
 
-/// The number of buffers for answers: one for each service thread, and a few more.
-const SLOTS: usize = 4;
 const HEAD_LEN: usize = NONCE_LEN + TAG_LEN;
 
 /// Why a value could not be stored or read.
@@ -71,16 +69,13 @@ pub struct SealedValues {
 
 /// A decrypted value. It is wiped when dropped.
 #[derive(Debug)]
-pub struct OpenValue {
-    slot: Slot,
-    length: usize,
-}
+pub struct OpenValue<'a>(Slot<'a>);
 
-impl OpenValue {
+impl OpenValue<'_> {
     /// The bytes of the value from `offset` on, but at most `size` bytes. If `offset` is not inside
     /// the value, the result is empty.
     pub fn slice(&self, offset: u64, size: u32) -> &[u8] {
-        let value = self.slot.get(..self.length).unwrap_or_default();
+        let value = &*self.0;
         let start = usize::try_from(offset).unwrap_or(usize::MAX).min(value.len());
         let end = start.saturating_add(size as usize).min(value.len());
         value.get(start..end).unwrap_or_default()
@@ -99,7 +94,7 @@ impl SealedValues {
         let sealed = held.into_iter().map(|(key, held)| (key, SealedInMemory(held))).collect();
         Ok(Self {
             key: key.map()?,
-            pool: BouncePool::new(SLOTS, MAX_SECRET_BYTES)?,
+            pool: BouncePool::default(),
             memory,
             sealed: RwLock::new(sealed),
         })
@@ -146,23 +141,24 @@ impl SealedValues {
         }
     }
 
-    /// Decrypts a value into a locked buffer. Waits if all buffers are in use.
-    pub fn open(&self, shown: &ShownValue) -> Result<OpenValue, ValuesError> {
+    /// Decrypts a value into a locked buffer.
+    pub fn open(&self, shown: &ShownValue) -> Result<OpenValue<'_>, ValuesError> {
         let key = &shown.key;
         let sealed = self.get(shown).ok_or(ValuesError::Missing { key: *key })?;
         let not_authentic = || ValuesError::NotAuthentic { key: *key };
         let length = usize::try_from(sealed.extent().length).unwrap_or(usize::MAX);
         let length = length.checked_sub(HEAD_LEN).ok_or_else(not_authentic)?;
-        let mut slot = self.pool.take();
-        slot.set_used_len(length);
-        let buffer = slot.get_mut(..length).ok_or(ValuesError::TooLarge { key: *key, length })?;
+        if length > MAX_SECRET_BYTES {
+            return Err(ValuesError::TooLarge { key: *key, length });
+        }
+        let mut slot = self.pool.take(length)?;
         let mut nonce = [0; NONCE_LEN];
         let mut tag = [0; TAG_LEN];
-        sealed.0.read(&mut [&mut nonce, &mut tag, &mut *buffer])?;
+        sealed.0.read(&mut [&mut nonce, &mut tag, &mut slot])?;
         self.cipher()
-            .open(&nonce, aad(key).as_bytes(), buffer, &tag)
+            .open(&nonce, aad(key).as_bytes(), &mut slot, &tag)
             .map_err(|_| not_authentic())?;
-        Ok(OpenValue { slot, length })
+        Ok(OpenValue(slot))
     }
 
     /// Seals a value, but does not add it to the node's values yet.
