@@ -107,6 +107,13 @@ impl Dir {
     }
 }
 
+impl Drop for Dir {
+    /// Closing is not enough: a child that another thread is starting shares the lock until its `exec`.
+    fn drop(&mut self) {
+        let _ = self.handle.unlock();
+    }
+}
+
 impl Disk for Dir {
     fn path(&self) -> &Path {
         &self.path
@@ -211,4 +218,21 @@ fn leave_room_after(file: &File, growth: u64) -> io::Result<()> {
         return Err(io::Error::new(io::ErrorKind::StorageFull, reason));
     }
     Ok(())
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn an_inherited_descriptor_does_not_keep_the_lock() {
+        let dir = tempfile::tempdir().unwrap();
+        let handle = File::open(&dir).unwrap();
+        handle.lock().unwrap();
+        let _inherited = handle.try_clone().unwrap();
+        let locked = Dir { path: dir.path().to_owned(), handle };
+        assert!(matches!(Dir::lock(dir.path()), Err(StoreError::InUse { .. })));
+        drop(locked);
+        assert!(Dir::lock(dir.path()).is_ok());
+    }
 }
