@@ -21,7 +21,7 @@ jobs:
     strategy:
       fail-fast: false
       matrix:
-        part: [tests 1/3, tests 2/3, tests 3/3, others]
+        part: [unprivileged, tests 1/3, tests 2/3, tests 3/3, others]
     runs-on: ubuntu-24.04
     timeout-minutes: 60
     steps:
