@@ -1,6 +1,6 @@
 //! The code that both ends of a connection share. It contains the format number, the sealing of
 //! values, assignments, join tokens, and TLS with the cluster's certificates. It also serves the
-//! metrics of both daemons, chains the lines of their audit logs, and calls the HTTP APIs of other systems.
+//! metrics of both daemons, and chains the lines of their audit logs.
 //!
 //! Of the other keyhole crates, this crate uses only `keyhole-domain`, `keyhole-proto`,
 //! `keyhole-secmem` and `keyhole-seal`, so it knows nothing of managers or nodes. Invariant: secret
@@ -9,11 +9,9 @@
 pub mod chain;
 pub mod cluster_size;
 pub mod format;
-pub mod http;
 pub mod http2;
 pub mod local_renewal;
 pub mod metrics;
-pub mod oidc;
 pub mod pem;
 #[cfg(target_os = "linux")]
 pub mod private_socket;

@@ -14,13 +14,13 @@ use keyhole_client::bundle::CredentialBundle;
 use keyhole_client::manager::object_request;
 use keyhole_client::options::global::GlobalOptions;
 use keyhole_client::options::host::host_and_port;
+use keyhole_http::ProxySettings;
+use keyhole_http::oidc::nonce_for;
 use keyhole_proto::v1;
 use keyhole_terminal::console::Console;
 use keyhole_terminal::failure::Failure;
 use keyhole_terminal::text::{printable, time};
 use keyhole_terminal::value::protect_process;
-use keyhole_wire::http::ProxySettings;
-use keyhole_wire::oidc::nonce_for;
 use keyhole_wire::tls::certificate::key_and_csr;
 
 use self::interactive::FlowOptions;

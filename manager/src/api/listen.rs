@@ -43,7 +43,7 @@ pub use socket::{OperatorSocket, SocketError};
 use timing::TimingLayer;
 
 /// The largest request to join or to renew a certificate, in bytes.
-const MAX_JOIN_BYTES: usize = keyhole_wire::oidc::MAX_TOKEN_BYTES + (1 << 10);
+const MAX_JOIN_BYTES: usize = keyhole_http::oidc::MAX_TOKEN_BYTES + (1 << 10);
 const MAX_STREAMS: u32 = 256;
 const MAX_HEADER_BYTES: u32 = 4 << 10;
 const KEEPALIVE_INTERVAL: Duration = Duration::from_secs(5);

@@ -1,9 +1,9 @@
 //! Exchanges an ID token for a short-lived certificate of an operator (ADR 37).
 
+use keyhole_http::oidc::nonce_for;
 use keyhole_proto::v1;
 use keyhole_state::login::LoginRule;
 use keyhole_state::{Actor, CredentialCopy, Operator};
-use keyhole_wire::oidc::nonce_for;
 use keyhole_wire::tls::{Role, key_id};
 use tonic::{Request, Status};
 

@@ -9,7 +9,7 @@ use std::time::Duration;
 use bytes::Bytes;
 use hyper::header::{ACCEPT, AUTHORIZATION, CONTENT_TYPE, RETRY_AFTER};
 use hyper::{Method, Request, Response, StatusCode};
-use keyhole_wire::http::{BoxError, HttpClient, Roots};
+use keyhole_http::{BoxError, HttpClient, Roots};
 use parking_lot::Mutex;
 use serde_json::Value;
 use tokio::sync::Semaphore;

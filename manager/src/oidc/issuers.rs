@@ -6,9 +6,9 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
 
+use keyhole_http::BoxError;
+use keyhole_http::oidc::ProviderClient;
 use keyhole_state::login::{LoginSettings, TokenClaims};
-use keyhole_wire::http::BoxError;
-use keyhole_wire::oidc::ProviderClient;
 use parking_lot::Mutex;
 use tokio::time::{Instant, sleep_until};
 

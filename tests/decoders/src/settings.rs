@@ -3,9 +3,9 @@
 use keyhole_client::bundle::CredentialBundle;
 use keyhole_client::options::environment_file;
 use keyhole_domain::manager_file;
+use keyhole_http::ProxySettings;
 use keyhole_terminal::render::datum::Datum;
 use keyhole_terminal::render::template::Template;
-use keyhole_wire::http::ProxySettings;
 
 /// Reads the input as each of Keyhole's own files, and as a Compose file.
 pub(crate) fn settings_file(bytes: &[u8]) {

@@ -7,11 +7,11 @@ use std::path::Path;
 
 use base64::Engine;
 use base64::engine::general_purpose::URL_SAFE_NO_PAD;
+use keyhole_http::BoxError;
+use keyhole_http::oidc::{MAX_TOKEN_BYTES, ProviderClient};
 use keyhole_proto::v1;
 use keyhole_terminal::failure::Failure;
 use keyhole_terminal::text::printable;
-use keyhole_wire::http::BoxError;
-use keyhole_wire::oidc::{MAX_TOKEN_BYTES, ProviderClient};
 use percent_encoding::{NON_ALPHANUMERIC, utf8_percent_encode};
 use serde::Deserialize;
 use serde_json::{Map, Value};

@@ -9,7 +9,7 @@ use hmac::{Hmac, KeyInit, Mac};
 use hyper::body::Bytes;
 use hyper::header::{HeaderMap, HeaderValue, RETRY_AFTER};
 use hyper::{Method, Request, Response, StatusCode, Uri};
-use keyhole_wire::http::{HttpClient, Roots};
+use keyhole_http::{HttpClient, Roots};
 use percent_encoding::{AsciiSet, NON_ALPHANUMERIC, utf8_percent_encode};
 use serde::Deserialize;
 use serde::de::DeserializeOwned;

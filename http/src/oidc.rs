@@ -7,11 +7,11 @@ use hyper::body::Bytes;
 use hyper::header::{ACCEPT, AUTHORIZATION, CONTENT_TYPE, USER_AGENT};
 use hyper::http::request::Builder;
 use hyper::{Method, Request, Response, Uri};
+use keyhole_wire::tls::certificate::{CertificateError, csr_public_key, public_key_digest};
 use serde::Deserialize;
 use serde::de::DeserializeOwned;
 
-use crate::http::{BoxError, HttpClient, Roots};
-use crate::tls::certificate::{CertificateError, csr_public_key, public_key_digest};
+use crate::client::{BoxError, HttpClient, Roots};
 
 /// With 200 groups, a token of Microsoft Entra has about 11 KiB.
 pub const MAX_TOKEN_BYTES: usize = 15 << 10;
