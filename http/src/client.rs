@@ -1,31 +1,41 @@
 //! The HTTP client for other systems: identity providers, Vault and Kubernetes (ADR 45).
 //!
-//! Invariants: it follows no redirect, and each request is limited in size and time. No error contains
-//! a part of a request, which may be a token.
+//! Invariants: it follows no redirect, and each request is limited in size and time. A request that
+//! has a proxy never bypasses it. No error contains a part of a request, which may be a token.
 
-mod pool;
 mod proxy;
 mod roots;
 
 use std::error::Error;
-use std::net::IpAddr;
 use std::sync::{Arc, Once};
+use std::time::Duration;
 use std::{io, iter};
 
+use http_body_util::{BodyExt, Full, Limited};
 use hyper::body::Bytes;
 use hyper::{Request, Response, Uri};
-use hyper_util::client::proxy::matcher::Matcher;
-use parking_lot::Mutex;
+use hyper_rustls::{HttpsConnector, MaybeHttpsStream};
+use hyper_util::client::legacy::Client;
+use hyper_util::client::legacy::connect::HttpConnector;
+use hyper_util::client::legacy::connect::proxy::Tunnel;
+use hyper_util::client::proxy::matcher::Intercept;
+use hyper_util::rt::{TokioExecutor, TokioIo};
 use rustls::{CertificateError, ClientConfig};
+use tokio::net::TcpStream;
+use tokio::time::timeout;
+use tower::util::BoxCloneSyncService;
+use tower::{ServiceExt, service_fn};
 
-use self::pool::{Pool, SendError};
 pub use self::proxy::ProxySettings;
 pub use self::roots::Roots;
 
-pub type BoxError = Box<dyn Error + Send + Sync>;
+/// From connecting to the last byte of the response.
+const CALL_TIMEOUT: Duration = Duration::from_secs(10);
+/// A load balancer may drop an idle connection without a word, which would cost the next call its timeout.
+const MAX_IDLE_TIME: Duration = Duration::from_secs(30);
 
-/// With these, a server may be refusing the proxy's address, as Vault does for a role with bound addresses.
-const REFUSALS: [u16; 3] = [400, 401, 403];
+pub type BoxError = Box<dyn Error + Send + Sync>;
+type Stream = MaybeHttpsStream<TokioIo<TcpStream>>;
 
 #[derive(Debug, thiserror::Error)]
 #[error("{text}")]
@@ -37,21 +47,11 @@ pub struct HttpError {
     pub is_interrupted: bool,
 }
 
-/// What a client with a proxy has learned about connecting without it.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-enum DirectRoute {
-    Untried,
-    Works,
-    Fails,
-}
-
 #[derive(Debug)]
 pub struct HttpClient {
-    direct: Pool,
-    proxied: Pool,
-    proxies: Arc<Matcher>,
-    proxy_warning: Option<String>,
-    direct_route: Mutex<DirectRoute>,
+    client: Client<BoxCloneSyncService<Uri, Stream, BoxError>, Full<Bytes>>,
+    proxies: Arc<ProxySettings>,
+    max_response_bytes: usize,
 }
 
 impl HttpClient {
@@ -71,8 +71,8 @@ impl HttpClient {
 
     fn with_proxies(
         roots: Roots,
-        max_bytes: usize,
-        settings: ProxySettings,
+        max_response_bytes: usize,
+        proxies: ProxySettings,
     ) -> Result<Self, BoxError> {
         // Other systems may lack the version and the key exchange that Keyhole's own connections require.
         let provider = Arc::new(rustls::crypto::aws_lc_rs::default_provider());
@@ -81,77 +81,63 @@ impl HttpClient {
             .with_root_certificates(roots.0)
             .with_no_client_auth();
         let tls = Arc::new(tls);
-        let proxies = Arc::new(settings.matcher);
-        Ok(Self {
-            direct: Pool::new(tls.clone(), None, max_bytes),
-            proxied: Pool::new(tls, Some(proxies.clone()), max_bytes),
-            proxies,
-            proxy_warning: settings.warning,
-            direct_route: Mutex::new(DirectRoute::Untried),
-        })
+        let proxies = Arc::new(proxies);
+        let connector = service_fn({
+            let proxies = proxies.clone();
+            move |uri: Uri| connect(proxies.proxy_for(&uri), uri, tls.clone())
+        });
+        let client = Client::builder(TokioExecutor::new())
+            .pool_idle_timeout(MAX_IDLE_TIME)
+            .build(BoxCloneSyncService::new(connector));
+        Ok(Self { client, proxies, max_response_bytes })
     }
 
-    /// Reads the whole response. If the proxy does not lead to the server, it connects directly.
+    /// Reads the whole response.
     pub async fn send(&self, request: &Request<Bytes>) -> Result<Response<Bytes>, HttpError> {
-        if !self.has_proxy(request.uri()) {
-            let outcome = self.direct.send(request).await.map_err(HttpError::from);
-            return outcome.map_err(|error| match &self.proxy_warning {
-                Some(warning) => HttpError { text: format!("{error}; {warning}"), ..error },
-                None => error,
-            });
-        }
-        let route = *self.direct_route.lock();
-        if route == DirectRoute::Works {
-            match self.direct.send(request).await {
-                Err(SendError::Connect(_)) => {}
-                outcome => return Ok(outcome?),
-            }
-        }
-        let proxied = self.proxied.send(request).await;
-        let tries_direct = match &proxied {
-            Ok(response) => {
-                route == DirectRoute::Untried && REFUSALS.contains(&response.status().as_u16())
-            }
-            Err(error) => matches!(error, SendError::Connect(_)),
+        let mut error = match timeout(CALL_TIMEOUT, self.exchange(request.clone())).await {
+            Ok(Ok(response)) => return Ok(response),
+            Ok(Err(error)) => error,
+            Err(_) => HttpError::new(&io::Error::other("the request timed out")),
         };
-        if !tries_direct {
-            return Ok(proxied?);
+        if self.proxies.proxy_for(request.uri()).is_some() {
+            error.text = format!(
+                "through the proxy: {error}; to connect directly, add the server to NO_PROXY"
+            );
+        } else if let Some(warning) = &self.proxies.warning {
+            error.text = format!("{error}; {warning}");
         }
-        let direct = self.direct.send(request).await;
-        *self.direct_route.lock() =
-            if direct.is_ok() { DirectRoute::Works } else { DirectRoute::Fails };
-        match (proxied, direct) {
-            (_, Ok(response)) | (Ok(response), _) => Ok(response),
-            (Err(proxied), Err(direct)) => Err(HttpError::from_both(proxied.into(), direct.into())),
-        }
+        Err(error)
     }
 
-    /// Without TLS, a proxy would see the tokens.
-    fn has_proxy(&self, uri: &Uri) -> bool {
-        let host = uri.host().unwrap_or_default().trim_matches(['[', ']']);
-        let is_loopback = host.eq_ignore_ascii_case("localhost")
-            || host.parse::<IpAddr>().is_ok_and(|address| address.is_loopback());
-        uri.scheme_str() == Some("https") && !is_loopback && self.proxies.intercept(uri).is_some()
+    async fn exchange(&self, request: Request<Bytes>) -> Result<Response<Bytes>, HttpError> {
+        let response = self.client.request(request.map(Full::new)).await.map_err(|error| {
+            HttpError { is_interrupted: !error.is_connect(), ..HttpError::new(&error) }
+        })?;
+        let (head, body) = response.into_parts();
+        let body = Limited::new(body, self.max_response_bytes).collect().await;
+        Ok(Response::from_parts(head, body.map_err(|error| HttpError::new(&*error))?.to_bytes()))
     }
+}
+
+async fn connect(
+    proxy: Option<Intercept>,
+    uri: Uri,
+    tls: Arc<ClientConfig>,
+) -> Result<Stream, BoxError> {
+    let mut tcp = HttpConnector::new();
+    tcp.set_nodelay(true);
+    tcp.enforce_http(false);
+    let Some(proxy) = proxy else { return HttpsConnector::from((tcp, tls)).oneshot(uri).await };
+    let mut tunnel = Tunnel::new(proxy.uri().clone(), tcp);
+    if let Some(credentials) = proxy.basic_auth() {
+        tunnel = tunnel.with_auth(credentials.clone());
+    }
+    HttpsConnector::from((tunnel, tls)).oneshot(uri).await
 }
 
 impl HttpError {
-    fn from_both(proxied: Self, direct: Self) -> Self {
-        Self {
-            text: format!("through the proxy: {proxied}; directly: {direct}"),
-            has_unknown_issuer: proxied.has_unknown_issuer || direct.has_unknown_issuer,
-            ..direct
-        }
-    }
-}
-
-impl From<SendError> for HttpError {
-    fn from(error: SendError) -> Self {
-        let is_interrupted = matches!(error, SendError::Interrupted(_));
-        let (SendError::Connect(error)
-        | SendError::Interrupted(error)
-        | SendError::Response(error)) = error;
-        let cause = root_cause(&*error);
+    fn new(error: &(dyn Error + 'static)) -> Self {
+        let cause = root_cause(error);
         let unknown_issuer = rustls::Error::InvalidCertificate(CertificateError::UnknownIssuer);
         let has_unknown_issuer = cause.downcast_ref() == Some(&unknown_issuer);
         let mut text = cause.to_string();
@@ -160,7 +146,7 @@ impl From<SendError> for HttpError {
             text = "the server presents a CA's certificate as its own; give it one with CA:FALSE"
                 .to_owned();
         }
-        Self { text, has_unknown_issuer, is_interrupted }
+        Self { text, has_unknown_issuer, is_interrupted: false }
     }
 }
 

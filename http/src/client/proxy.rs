@@ -3,10 +3,11 @@
 //! Invariant: no message contains a variable's value, which may have a password.
 
 use std::env;
+use std::net::IpAddr;
 use std::os::unix::ffi::OsStringExt;
 
 use hyper::Uri;
-use hyper_util::client::proxy::matcher::Matcher;
+use hyper_util::client::proxy::matcher::{Intercept, Matcher};
 use percent_encoding::{AsciiSet, NON_ALPHANUMERIC, percent_encode};
 
 const VARIABLES: [&str; 4] = ["HTTPS_PROXY", "https_proxy", "ALL_PROXY", "all_proxy"];
@@ -15,7 +16,7 @@ const NEEDS_ENCODING: &AsciiSet = &NON_ALPHANUMERIC.remove(b'%');
 
 #[derive(Debug)]
 pub struct ProxySettings {
-    pub(super) matcher: Matcher,
+    matcher: Matcher,
     /// Says which variable is ignored, and how to correct it.
     pub warning: Option<String>,
 }
@@ -47,6 +48,17 @@ impl ProxySettings {
             ));
         }
         Self { warning, ..Self::none() }
+    }
+
+    /// Only HTTPS has a proxy, which would otherwise see the tokens. A proxy cannot reach our loopback.
+    pub(super) fn proxy_for(&self, uri: &Uri) -> Option<Intercept> {
+        let host = uri.host().unwrap_or_default().trim_matches(['[', ']']);
+        let is_loopback = host.eq_ignore_ascii_case("localhost")
+            || host.parse::<IpAddr>().is_ok_and(|address| address.is_loopback());
+        if uri.scheme_str() != Some("https") || is_loopback {
+            return None;
+        }
+        self.matcher.intercept(uri)
     }
 }
 
@@ -83,7 +95,7 @@ mod tests {
 
     /// The proxy's address and the header with the login.
     fn route(settings: &ProxySettings) -> Option<(String, Option<String>)> {
-        let proxy = settings.matcher.intercept(&Uri::from_static("https://id.test"))?;
+        let proxy = settings.proxy_for(&Uri::from_static("https://id.test"))?;
         let login = proxy.basic_auth().map(|header| header.to_str().unwrap().to_owned());
         Some((proxy.uri().to_string(), login))
     }
@@ -120,5 +132,14 @@ mod tests {
         let proxy = [("HTTPS_PROXY", ""), ("https_proxy", "proxy:1"), ("NO_PROXY", "")];
         assert!(route(&read(&proxy)).is_some());
         assert_eq!(route(&read(&[&proxy[..], &[("no_proxy", "id.test")]].concat())), None);
+    }
+
+    #[test]
+    fn loopback_and_plain_http_never_use_the_proxy() {
+        let settings = read(&[("ALL_PROXY", "proxy:1")]);
+        assert!(route(&settings).is_some());
+        for url in ["http://id.test", "https://LocalHost", "https://127.0.0.2", "https://[::1]:1"] {
+            assert!(settings.proxy_for(&Uri::from_static(url)).is_none(), "{url}");
+        }
     }
 }

@@ -27,7 +27,7 @@ fn start_proxy(team: &Team) -> (Daemon, String) {
 
 #[test]
 #[ignore = "needs root"]
-fn a_proxy_is_used_and_breaks_no_direct_connection() {
+fn only_exempt_servers_bypass_a_proxy() {
     let team = Team::start(1);
     let (mut proxy, url) = start_proxy(&team);
     let trusted = team.dir.join("id.crt").display().to_string();
@@ -55,15 +55,18 @@ fn a_proxy_is_used_and_breaks_no_direct_connection() {
 
     assert!(warning(&cluster, HOST, "/moved").contains("302"));
     assert!(warning(&cluster, HOST, "/refusing").contains("403"));
-    assert_eq!(team.provider.log().matches("request /refusing").count(), 2, "on both routes");
+    assert_eq!(team.provider.log().matches("request /refusing").count(), 1, "it is not repeated");
     let other_ca = format!(" --issuer-ca {}", team.dir.join("ca.crt").display());
     assert!(warning(&cluster, HOST, &other_ca).contains("check the operator's --issuer-ca"));
     assert!(cluster.manager().log().contains("cannot get the keys"));
 
     proxy.signal(Signal::STOP);
-    assert_eq!(warning(&cluster, HOST, ""), "");
+    let hung = warning(&cluster, HOST, "");
+    assert!(hung.contains("timed out") && hung.contains("NO_PROXY"), "{hung}");
     proxy.kill();
-    assert_eq!(warning(&cluster, HOST, ""), "");
+    let dead = warning(&cluster, HOST, "");
+    assert!(dead.contains("refused") && dead.contains("NO_PROXY"), "{dead}");
+    assert_eq!(warning(&cluster, "127.0.0.1", ""), "");
 
     let mut old_client = Command::new("openssl");
     old_client.args(["s_client", "-tls1_2", "-connect", &cluster.address().to_string()]);
