@@ -1,6 +1,5 @@
 //! Functions for tests and fuzz targets. They run the parsers of these commands, and drop the results.
 
-use crate::login::callback;
 use crate::service::file;
 use crate::ui::route::{Query, Route};
 
@@ -9,9 +8,8 @@ pub fn service_file(bytes: &[u8]) {
     let _ = file::parse(bytes);
 }
 
-/// Reads what a browser sends to the web UI, or to `keyhole login`.
+/// Reads what a browser sends to the web UI.
 pub fn url(text: &str) {
     Route::parse(text);
     Query::parse(text);
-    callback::parse_query(text);
 }

@@ -2,7 +2,7 @@
 //!
 //! Invariant: the token is never printed or saved, and a login never replaces a key file.
 
-pub(crate) mod callback;
+mod callback;
 mod interactive;
 mod target;
 mod token;

@@ -17,7 +17,6 @@ use keyhole_secmem::SecretBytes;
 use keyhole_terminal::failure::Failure;
 use keyhole_terminal::render::filter::{Filter, FilterSubject};
 use keyhole_terminal::text::time;
-use percent_encoding::percent_decode_str;
 use serde_json::{Value, json};
 use tonic::Status;
 
@@ -101,13 +100,12 @@ async fn list(session: &DockerSession, query: &str) -> Result<Response, Failure>
 /// The filters of a query. Docker's clients write them as `{"label":["a=b"]}` or as
 /// `{"label":{"a=b":true}}`.
 fn filters(query: &str) -> Result<Vec<Filter>, Failure> {
-    let Some(text) = query.split('&').find_map(|pair| pair.strip_prefix("filters=")) else {
+    let mut pairs = form_urlencoded::parse(query.as_bytes());
+    let Some((_, text)) = pairs.find(|(name, _)| name == "filters") else {
         return Ok(Vec::new());
     };
-    let text = text.replace('+', " ");
-    let bytes: Vec<u8> = percent_decode_str(&text).collect();
     let invalid = |reason: &dyn std::fmt::Display| refused(&format!("invalid filters: {reason}"));
-    let value: Value = serde_json::from_slice(&bytes).map_err(|error| invalid(&error))?;
+    let value: Value = serde_json::from_str(&text).map_err(|error| invalid(&error))?;
     let mut filters = Vec::new();
     for (key, values) in value.as_object().ok_or_else(|| invalid(&"not an object"))? {
         let texts: Vec<&str> = match values {

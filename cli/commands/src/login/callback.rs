@@ -9,7 +9,6 @@ use std::net::Ipv4Addr;
 use axum::Router;
 use axum::http::{StatusCode, Uri};
 use axum::routing::get;
-use percent_encoding::percent_decode_str;
 use tokio::net::TcpListener;
 use tokio::sync::mpsc;
 
@@ -27,7 +26,8 @@ impl Callback {
         let url = format!("http://{}/callback", listener.local_addr()?);
         let (sender, redirects) = mpsc::channel(1);
         let receive = move |uri: Uri| async move {
-            let fields = parse_query(uri.query().unwrap_or_default());
+            let query = uri.query().unwrap_or_default();
+            let fields: Fields = form_urlencoded::parse(query.as_bytes()).into_owned().collect();
             if fields.get("state") == Some(&state) && sender.try_send(fields).is_ok() {
                 (StatusCode::OK, "You can close this page. Your terminal shows the result.\n")
             } else {
@@ -39,11 +39,4 @@ impl Callback {
         );
         Ok(Self { url, redirects })
     }
-}
-
-pub(crate) fn parse_query(query: &str) -> Fields {
-    let decode =
-        |text: &str| percent_decode_str(&text.replace('+', " ")).decode_utf8_lossy().into_owned();
-    let pairs = query.split('&').filter_map(|pair| pair.split_once('='));
-    pairs.map(|(name, value)| (decode(name), decode(value))).collect()
 }

@@ -76,15 +76,8 @@ pub(crate) struct Query(BTreeMap<String, String>);
 
 impl Query {
     pub(crate) fn parse(text: &str) -> Self {
-        let decode = |text: &str| {
-            percent_decode_str(&text.replace('+', " ")).decode_utf8_lossy().trim().to_owned()
-        };
-        Self(
-            text.split('&')
-                .filter_map(|pair| pair.split_once('='))
-                .map(|(key, value)| (decode(key), decode(value)))
-                .collect(),
-        )
+        let pairs = form_urlencoded::parse(text.as_bytes());
+        Self(pairs.map(|(key, value)| (key.into_owned(), value.trim().to_owned())).collect())
     }
 
     pub(super) fn get(&self, key: &str) -> &str {
@@ -133,7 +126,7 @@ mod tests {
             Route::parse(&ObjectKind::Node.path(name)),
             Some(Route::Object(ObjectKind::Node, name.into()))
         );
-        let link = Query::parse("q=a+%26b&after=x").link("/nodes", "after", "");
+        let link = Query::parse("q=+a+%26b+&after=x&bare").link("/nodes", "after", "");
         assert_eq!(link, "/nodes?q=a%20%26b");
     }
 
