@@ -424,7 +424,7 @@ impl RotationWatch {
         }
         console.note(&format!(
             "Version {old} stays valid until such a login or the next rotation, and at most until {} UTC.",
-            time::rfc3339(unproven.until)[.."2026-01-02T15:04".len()].replace('T', " ")
+            time::utc(unproven.until).format("%Y-%m-%d %H:%M")
         ));
         console.note(
             "Check that the application works: its user name changes together with its password.",

@@ -49,7 +49,7 @@ impl ExpiryOption {
             Some(Date(at)) if at > console.now() => Ok(at),
             Some(Date(at)) => Err(Failure::usage(format!(
                 "--expires {} has passed: give a date in the future",
-                &time::rfc3339(at)[..10]
+                time::utc(at).date_naive()
             ))),
         }
     }

@@ -2,6 +2,8 @@
 
 use std::fmt;
 
+use chrono::{Datelike, Timelike};
+
 use crate::text::time;
 
 /// A time in nanoseconds since 1970-01-01 UTC. It is printed as RFC 3339.
@@ -12,60 +14,67 @@ pub struct TemplateTime(pub u64);
 pub(crate) const PARTS: &str =
     "Year, Month, Day, Hour, Minute, Second, Weekday, Unix, UnixMilli, UnixNano, UTC, Format";
 
-/// The elements of a layout. If one element begins with another element, the longer one comes
-/// first.
-const ELEMENTS: [&str; 28] = [
-    "_2006", "January", "Jan", "Monday", "Mon", "MST", "2006", "-07:00", "-0700", "Z07:00",
-    "Z0700", "_2", "01", "02", "03", "04", "05", "06", "15", "PM", "pm", "1", "2", "3", "4", "5",
-    "-07", "Z07",
+/// The elements of Go's layouts, and their form for `strftime` in UTC. If one element begins with
+/// another element, the longer one comes first.
+const ELEMENTS: [(&str, &str); 28] = [
+    ("_2006", "_%Y"),
+    ("January", "%B"),
+    ("Jan", "%b"),
+    ("Monday", "%A"),
+    ("Mon", "%a"),
+    ("MST", "UTC"),
+    ("2006", "%Y"),
+    ("-07:00", "+00:00"),
+    ("-0700", "+0000"),
+    ("-07", "+00"),
+    ("Z07:00", "Z"),
+    ("Z0700", "Z"),
+    ("Z07", "Z"),
+    ("_2", "%e"),
+    ("01", "%m"),
+    ("02", "%d"),
+    ("03", "%I"),
+    ("04", "%M"),
+    ("05", "%S"),
+    ("06", "%y"),
+    ("15", "%H"),
+    ("PM", "%p"),
+    ("pm", "%P"),
+    ("1", "%-m"),
+    ("2", "%-d"),
+    ("3", "%-I"),
+    ("4", "%-M"),
+    ("5", "%-S"),
 ];
-
-const MONTHS: [&str; 12] = [
-    "January",
-    "February",
-    "March",
-    "April",
-    "May",
-    "June",
-    "July",
-    "August",
-    "September",
-    "October",
-    "November",
-    "December",
-];
-
-/// 1970-01-01 was a Thursday.
-const WEEKDAYS: [&str; 7] =
-    ["Thursday", "Friday", "Saturday", "Sunday", "Monday", "Tuesday", "Wednesday"];
 
 impl TemplateTime {
     /// A part of the time that is a number, such as `Year`.
     pub(crate) fn number(self, part: &str) -> Option<u64> {
-        let layout = match part {
-            "Year" => "2006",
-            "Day" => "2",
-            "Hour" => "15",
-            "Minute" => "4",
-            "Second" => "5",
-            "Unix" => return Some(self.0 / 1_000_000_000),
-            "UnixMilli" => return Some(self.0 / 1_000_000),
-            "UnixNano" => return Some(self.0),
-            _ => return None,
-        };
-        self.format(layout).parse().ok()
+        let time = time::utc(self.0);
+        match part {
+            "Year" => time.year().try_into().ok(),
+            "Day" => Some(time.day().into()),
+            "Hour" => Some(time.hour().into()),
+            "Minute" => Some(time.minute().into()),
+            "Second" => Some(time.second().into()),
+            "Unix" => Some(self.0 / 1_000_000_000),
+            "UnixMilli" => Some(self.0 / 1_000_000),
+            "UnixNano" => Some(self.0),
+            _ => None,
+        }
     }
 
     /// Formats the time as Go does. The layout shows how 2006-01-02 15:04:05 would look.
     pub fn format(self, layout: &str) -> String {
-        let exact = self.to_string();
+        let time = time::utc(self.0);
         let mut text = String::new();
         let mut rest = layout;
         while let Some(first) = rest.chars().next() {
-            let length = if let Some(element) = ELEMENTS.iter().find(|e| rest.starts_with(**e)) {
-                text.push_str(&self.element(element, &exact));
+            let element = ELEMENTS.iter().find(|(element, _)| rest.starts_with(element));
+            let length = if let Some((element, strftime)) = element {
+                text.push_str(&time.format(strftime).to_string());
                 element.len()
-            } else if let Some((fraction, length)) = fraction(rest, &exact) {
+            } else if let Some((fraction, length)) = fraction(rest, time.nanosecond()) {
                 text.push_str(&fraction);
                 length
             } else {
@@ -76,65 +85,20 @@ impl TemplateTime {
         }
         text
     }
-
-    /// One element of a layout. `exact` is this time as RFC 3339.
-    fn element(self, element: &str, exact: &str) -> String {
-        // Offsets in `2006-01-02T15:04:05`.
-        const SHORT_YEAR: usize = 2;
-        const MONTH: usize = 5;
-        const DAY: usize = 8;
-        const HOUR: usize = 11;
-        const MINUTE: usize = 14;
-        const SECOND: usize = 17;
-
-        let two_digits = |at: usize| &exact[at..at + 2];
-        let short = |at: usize| two_digits(at).trim_start_matches('0');
-        let hour: usize = two_digits(HOUR).parse().unwrap_or(0);
-        let twelve_hours = (hour + 11) % 12 + 1;
-        let month = MONTHS[two_digits(MONTH).parse::<usize>().map_or(0, |month| month.max(1) - 1)];
-        let weekday = WEEKDAYS[usize::try_from(self.0 / 86_400_000_000_000 % 7).unwrap_or(0)];
-        match element {
-            "January" => month.to_owned(),
-            "Jan" => month[..3].to_owned(),
-            "Monday" => weekday.to_owned(),
-            "Mon" => weekday[..3].to_owned(),
-            "2006" => exact[..4].to_owned(),
-            "_2006" => format!("_{}", &exact[..4]),
-            "06" => two_digits(SHORT_YEAR).to_owned(),
-            "01" => two_digits(MONTH).to_owned(),
-            "1" => short(MONTH).to_owned(),
-            "02" => two_digits(DAY).to_owned(),
-            "2" => short(DAY).to_owned(),
-            "_2" => format!("{:>2}", short(DAY)),
-            "15" => two_digits(HOUR).to_owned(),
-            "03" => format!("{twelve_hours:02}"),
-            "3" => twelve_hours.to_string(),
-            "04" => two_digits(MINUTE).to_owned(),
-            "4" => two_digits(MINUTE).parse().unwrap_or(0_u8).to_string(),
-            "05" => two_digits(SECOND).to_owned(),
-            "5" => two_digits(SECOND).parse().unwrap_or(0_u8).to_string(),
-            "PM" => if hour < 12 { "AM" } else { "PM" }.to_owned(),
-            "pm" => if hour < 12 { "am" } else { "pm" }.to_owned(),
-            "MST" => "UTC".to_owned(),
-            "-07:00" => "+00:00".to_owned(),
-            "-0700" => "+0000".to_owned(),
-            "-07" => "+00".to_owned(),
-            // "Z07:00", "Z0700" and "Z07"
-            _ => "Z".to_owned(),
-        }
-    }
 }
 
 /// The fraction of a second for `.000` or `.999`, and the length of this element. With nines, Go
 /// leaves out zeros at the end.
-fn fraction(layout: &str, exact: &str) -> Option<(String, usize)> {
+fn fraction(layout: &str, nanos: u32) -> Option<(String, usize)> {
     let digits = layout.strip_prefix(['.', ','])?;
     let digit = digits.chars().next().filter(|c| matches!(c, '0' | '9'))?;
     let count = digits.find(|c| c != digit).unwrap_or(digits.len());
     if digits[count..].starts_with(|c: char| c.is_ascii_digit()) {
         return None;
     }
-    let text = format!("{}{:0<count$}", &layout[..1], &exact[20..20 + count.min(9)]);
+    let nine_digits = format!("{nanos:09}");
+    let shown = count.min(9);
+    let text = format!("{}{nine_digits:0<count$.shown$}", &layout[..1]);
     let trimmed = match digit {
         '9' => text.trim_end_matches('0').trim_end_matches(['.', ',']),
         _ => &text,

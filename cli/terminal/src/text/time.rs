@@ -3,23 +3,28 @@
 
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
+use chrono::{DateTime, Datelike, Utc};
+
 /// Formats a time in nanoseconds since 1970-01-01 UTC as RFC 3339, with nanoseconds.
 pub fn rfc3339(nanos: u64) -> String {
     humantime::format_rfc3339_nanos(UNIX_EPOCH + Duration::from_nanos(nanos)).to_string()
 }
 
+/// The date and time of a number of nanoseconds since 1970-01-01 UTC.
+pub fn utc(nanos: u64) -> DateTime<Utc> {
+    DateTime::UNIX_EPOCH + Duration::from_nanos(nanos)
+}
+
 /// The day in UTC, such as `Dec 19`, and with its year if that is not the present one.
 pub fn day(nanos: u64, now_nanos: u64) -> String {
-    const MONTHS: &str = "JanFebMarAprMayJunJulAugSepOctNovDec";
-    let exact = rfc3339(nanos);
-    let month = exact[5..7].parse().unwrap_or(1_usize);
-    let day = format!("{} {}", &MONTHS[3 * month - 3..3 * month], &exact[8..10]);
-    if rfc3339(now_nanos)[..4] == exact[..4] { day } else { format!("{day} {}", &exact[..4]) }
+    let time = utc(nanos);
+    let layout = if time.year() == utc(now_nanos).year() { "%b %d" } else { "%b %d %Y" };
+    time.format(layout).to_string()
 }
 
 /// As [`day`], with the time: `Dec 19 08:15`.
 pub fn day_and_minute(nanos: u64, now_nanos: u64) -> String {
-    format!("{} {}", day(nanos, now_nanos), &rfc3339(nanos)[11..16])
+    format!("{} {}", day(nanos, now_nanos), utc(nanos).format("%H:%M"))
 }
 
 /// The current time in nanoseconds since 1970-01-01 UTC.
@@ -115,5 +120,12 @@ mod tests {
     fn exact_times_have_nanoseconds_and_a_z() {
         assert_eq!(rfc3339(1_700_000_000_123_456_789), "2023-11-14T22:13:20.123456789Z");
         assert_eq!(rfc3339(0), "1970-01-01T00:00:00.000000000Z");
+    }
+
+    #[test]
+    fn a_day_has_its_year_unless_that_is_the_present_one() {
+        let evening = 1_699_135_387_120_000_000;
+        assert_eq!(day_and_minute(evening, evening + 1), "Nov 04 22:03");
+        assert_eq!(day_and_minute(0, evening), "Jan 01 1970 00:00");
     }
 }
