@@ -10,7 +10,7 @@ use std::collections::BTreeSet;
 use std::fmt::Display;
 use std::fs::{self, File, OpenOptions};
 use std::io::{self, Read, Write};
-use std::os::unix::fs::{MetadataExt, OpenOptionsExt, fchown};
+use std::os::unix::fs::{MetadataExt, OpenOptionsExt};
 use std::path::{Path, PathBuf};
 
 use ::pem::{EncodeConfig, LineEnding, Pem, encode_config};
@@ -21,6 +21,8 @@ use keyhole_wire::pem;
 use keyhole_wire::tls::{Identity, LiveTls};
 use serde::{Deserialize, Serialize};
 use zeroize::Zeroize;
+
+use crate::atomic_file;
 
 const FORMAT: u32 = 1;
 const MAX_FILE_BYTES: u64 = 1 << 20;
@@ -185,21 +187,8 @@ impl CredentialBundle {
         // Only one link is followed, because another user may own the directory to which it leads.
         let target = fs::read_link(path).map(|target| path.with_file_name(target));
         let path = target.as_deref().unwrap_or(path);
-        let new = path.with_extension("new");
-        let to_failure =
-            |error: io::Error| Failure::new(format!("cannot write {}: {error}", path.display()));
-        let _ = fs::remove_file(&new);
-        let mut file = NewCredentialsFile::create(&new)?;
-        file.write(self)?;
-        // The running rotator must still be able to read a file that root replaces.
-        if let Ok(old) = fs::symlink_metadata(path)
-            && rustix::process::geteuid().is_root()
-        {
-            fchown(&file.file, Some(old.uid()), Some(old.gid())).map_err(to_failure)?;
-        }
-        fs::rename(&new, path).map_err(to_failure)?;
-        file.keep();
-        Ok(())
+        atomic_file::replace(path, self.to_text()?.as_bytes(), 0o600)
+            .map_err(|error| Failure::new(format!("cannot write {}: {error}", path.display())))
     }
 
     /// The certificate and its private key.

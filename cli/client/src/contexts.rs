@@ -21,6 +21,7 @@ use keyhole_terminal::text::time;
 use keyhole_wire::tls::{ConnectError, Exporter, LiveTls};
 use tonic::transport::Channel;
 
+use crate::atomic_file;
 use crate::bundle::{CredentialBundle, NewCredentialsFile};
 use crate::connection::{self, UnusableManager};
 use crate::job;
@@ -314,8 +315,8 @@ impl ContextStore {
 
 fn write_current(dir: &Path, name: &str) -> Result<(), Failure> {
     let _lock = create_and_lock(dir)?;
-    let (new, file) = (dir.join(".current.new"), dir.join(CURRENT_FILE));
-    let written = fs::write(&new, format!("{name}\n")).and_then(|()| fs::rename(&new, &file));
+    let file = dir.join(CURRENT_FILE);
+    let written = atomic_file::replace(&file, format!("{name}\n").as_bytes(), 0o644);
     written.map_err(|error| Failure::new(format!("cannot write {}: {error}", file.display())))
 }
 
@@ -501,14 +502,10 @@ impl Context {
         if self.is_rotator || !self.bundle.should_learn(managers) {
             return;
         }
-        let new = self.dir.join(format!("{MANAGERS_FILE}.{}", std::process::id()));
-        let written = fs::write(&new, managers.join("\n") + "\n")
-            .and_then(|()| fs::rename(&new, self.dir.join(MANAGERS_FILE)));
+        let text = managers.join("\n") + "\n";
         // Ignore an error. This command can run without the file, and the next command tries to
         // write the file again.
-        if written.is_err() {
-            let _ = fs::remove_file(&new);
-        }
+        let _ = atomic_file::replace(&self.dir.join(MANAGERS_FILE), text.as_bytes(), 0o644);
     }
 }
 

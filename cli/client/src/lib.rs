@@ -2,6 +2,7 @@
 //!
 //! Invariant: nothing here prints or prompts, so that a caller without a terminal can use it.
 
+pub mod atomic_file;
 pub mod bundle;
 pub mod connection;
 pub mod contexts;

@@ -9,6 +9,8 @@ use std::time::Duration;
 use keyhole_domain::SecretName;
 use keyhole_terminal::failure::Failure;
 
+use crate::atomic_file;
+
 /// The text of a section with those settings that have a value.
 pub fn format_section(secret: &SecretName, settings: &[(&str, Option<toml::Value>)]) -> String {
     let lines: String = settings
@@ -62,14 +64,7 @@ pub fn append(path: &Path, text: &str) -> Result<(), Failure> {
 }
 
 pub fn replace(path: &Path, text: &str) -> Result<(), Failure> {
-    let new = path.with_added_extension("new");
-    let written = fs::File::create(&new).and_then(|mut file| {
-        file.set_permissions(Permissions::from_mode(0o644))?;
-        file.write_all(text.as_bytes())?;
-        file.sync_all()?;
-        fs::rename(&new, path)
-    });
-    written.map_err(|error| write_error(path, &error))
+    atomic_file::replace(path, text.as_bytes(), 0o644).map_err(|error| write_error(path, &error))
 }
 
 pub fn write_error(path: &Path, error: &io::Error) -> Failure {

@@ -20,6 +20,7 @@ use std::os::unix::fs::{DirBuilderExt, FileExt, MetadataExt, OpenOptionsExt, Per
 use std::path::{Path, PathBuf};
 use std::time::{Duration, Instant};
 
+use keyhole_client::atomic_file;
 use keyhole_node_fs::kernel::cgroups::{
     CgroupId, CgroupRoot, kill_processes, remove_with_children,
 };
@@ -200,12 +201,9 @@ impl Claim {
     /// Replaces the record atomically, because this process may be killed at any time.
     fn save_record(&self) -> Result<(), Failure> {
         let path = self.dir.join(Record::FILE);
-        let new = self.dir.join("record.new");
         let text = serde_json::to_vec(&self.record)
             .map_err(|error| Failure::new(format!("--mount: the path is unusable: {error}")))?;
-        fs::write(&new, text)
-            .and_then(|()| fs::rename(&new, &path))
-            .map_err(io_failure("write", &path))
+        atomic_file::replace(&path, &text, 0o644).map_err(io_failure("write", &path))
     }
 
     /// Kills the processes in the cgroup. Removes the cgroup, the mount, and the directories that were
