@@ -6,7 +6,6 @@
 //! and never holds a secret value.
 
 mod assignment;
-mod bom;
 mod constraint;
 mod delta;
 mod diagnosis;
@@ -32,13 +31,13 @@ mod shell;
 mod target;
 mod task_status;
 mod template;
+mod text_file;
 mod update_config;
 mod verdict;
 mod version;
 mod window;
 
 pub use assignment::{AssignedGrant, AssignedTask, Assignment, ValueKey};
-pub use bom::{strip_bom, strip_bom_str};
 pub use constraint::{Constraint, ConstraintError, NodeFacts};
 pub use delta::{AssignmentDelta, DeltaError};
 pub use diagnosis::Diagnosis;
@@ -71,6 +70,7 @@ pub use template::{
     MAX_RENDER_BYTES, MAX_RESULTS_BYTES, MAX_TEMPLATE_INPUTS, MAX_TEMPLATES_OF_INPUT,
     ParsedTemplate, Placeholder, TemplateError, TemplateFunction, TemplatePart, field_template,
 };
+pub use text_file::{EncodingError, NOT_UTF8, decode_text, strip_bom};
 pub use update_config::{FailureAction, UpdateConfig};
 pub use verdict::Verdict;
 pub use version::{Revision, Timestamp, Version, VersionError};

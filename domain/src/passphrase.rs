@@ -3,17 +3,16 @@
 //! Invariant: the passphrase of a new backup is a single line, because operators have to remember
 //! and type it. The CLI makes sure of this.
 
-use crate::strip_bom;
+use crate::decode_text;
+
+const NOT_UTF8: &str = "the passphrase is not UTF-8 text; save its file as UTF-8";
 
 /// The only line of `text` that is not empty, without a byte-order mark and line ends.
 ///
 /// # Errors
 /// The reason why `text` has no such line.
 pub fn only_line(text: &[u8]) -> Result<&str, &'static str> {
-    if text.contains(&0) {
-        return Err(UTF_16);
-    }
-    let text = utf8(strip_bom(text))?;
+    let text = decode_text(text).map_err(|_| NOT_UTF8)?;
     let mut lines = text.split(['\r', '\n']).filter(|line| !line.is_empty());
     match (lines.next(), lines.next()) {
         (None, _) => Err("the passphrase is empty"),
@@ -30,15 +29,6 @@ pub fn only_line(text: &[u8]) -> Result<&str, &'static str> {
 /// # Errors
 /// The reason why `text` is not a passphrase.
 pub fn whole_text(text: &[u8]) -> Result<&str, &'static str> {
-    let text = utf8(text)?.trim_suffix('\n').trim_suffix('\r');
+    let text = str::from_utf8(text).map_err(|_| NOT_UTF8)?.trim_suffix('\n').trim_suffix('\r');
     if text.is_empty() { Err("the passphrase is empty") } else { Ok(text) }
-}
-
-const UTF_16: &str = "the passphrase is in UTF-16; save its file as UTF-8";
-
-fn utf8(text: &[u8]) -> Result<&str, &'static str> {
-    std::str::from_utf8(text).map_err(|_| match text {
-        [0xff, 0xfe, ..] | [0xfe, 0xff, ..] => UTF_16,
-        _ => "the passphrase is not in UTF-8; save its file as UTF-8",
-    })
 }

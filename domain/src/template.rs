@@ -9,7 +9,7 @@ mod warnings;
 use std::borrow::Cow;
 use std::fmt;
 
-use crate::{MAX_SECRET_BYTES, SecretName, strip_bom};
+use crate::{MAX_SECRET_BYTES, NOT_UTF8, SecretName, strip_bom};
 
 /// Largest number of different secrets in one template.
 pub const MAX_TEMPLATE_INPUTS: usize = 256;
@@ -131,9 +131,6 @@ impl<'a> ParsedTemplate<'a> {
     pub fn parse(text: &'a [u8]) -> Result<Self, TemplateError> {
         let text = strip_bom(text);
         let mut parser = Parser { text, pos: 0, line: 1, line_start: 0 };
-        if text.starts_with(b"\xff\xfe") || text.starts_with(b"\xfe\xff") {
-            return Err(parser.error("the file is in UTF-16: save it as UTF-8"));
-        }
         if text.len() > MAX_SECRET_BYTES {
             return Err(parser.error("a template can have at most 512,000 bytes"));
         }
@@ -162,6 +159,10 @@ impl<'a> ParsedTemplate<'a> {
             if trims {
                 parser.skip_space();
             }
+        }
+        // Any bytes may stand around placeholders. But NULs between the braces, as in UTF-16, hide them all.
+        if count == 0 && text.contains(&0) {
+            return Err(parser.error(NOT_UTF8));
         }
         template.parts.push(TemplatePart::Text(parser.rest().into()));
         Ok(template)
@@ -393,5 +394,16 @@ mod tests {
         assert!(parse("{{secret `s`}}".repeat(1000)) && !parse("{{secret `s`}}".repeat(1001)));
         let trimmed = |count| format!("{{{{secret `s`{}}}}}", "|trim".repeat(count));
         assert!(parse(trimmed(8)) && !parse(trimmed(9)));
+    }
+
+    #[test]
+    fn hidden_placeholders_are_refused_and_other_bytes_are_kept() {
+        let text = "{{ secret `a` }}";
+        for mark in ["", "\u{feff}"] {
+            let marked = format!("{mark}{text}");
+            let utf16 = Vec::from_iter(marked.encode_utf16().flat_map(u16::to_le_bytes));
+            assert_eq!(ParsedTemplate::parse(&utf16).unwrap_err().reason, NOT_UTF8);
+        }
+        assert!(ParsedTemplate::parse(&[b"\xe4\0", text.as_bytes()].concat()).is_ok());
     }
 }

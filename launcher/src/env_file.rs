@@ -25,7 +25,7 @@ const LONE_RETURN: &str = "a line ends with CR alone; save the file with LF or C
 pub enum EnvDialect {
     /// Also reads what the template functions `sh` and `env` write, which can be any bytes.
     Run,
-    /// Needs UTF-8, and one value for each name.
+    /// Needs one value for each name. The caller checks that the file is UTF-8.
     Import,
     /// As `Import`, but keeps references and disputed syntax verbatim. The last value of a name wins.
     Literal,
@@ -68,7 +68,7 @@ impl std::error::Error for EnvFileError {}
 /// Returns the variables in file order, each name once.
 pub fn parse(file: &[u8], dialect: EnvDialect) -> Result<Vec<EnvVariable<'_>>, EnvFileError> {
     if dialect != EnvDialect::Run {
-        check_encoding(file)?;
+        check_line_ends(file)?;
     }
     let mut parser =
         Parser { dialect, variables: Vec::new(), positions: BTreeMap::new(), expanded_bytes: 0 };
@@ -82,17 +82,10 @@ pub fn parse(file: &[u8], dialect: EnvDialect) -> Result<Vec<EnvVariable<'_>>, E
     Ok(parser.variables)
 }
 
-fn check_encoding(file: &[u8]) -> Result<(), EnvFileError> {
-    let invalid = str::from_utf8(file).err().map(|error| error.valid_up_to());
+fn check_line_ends(file: &[u8]) -> Result<(), EnvFileError> {
     let is_lone_return = |at: &usize| file[*at] == b'\r' && file.get(at + 1) != Some(&b'\n');
-    let (at, reason) = if let Some(at) = invalid.or(file.iter().position(|byte| *byte == 0)) {
-        (at, "this is not UTF-8, but perhaps UTF-16 or Latin-1; save the file as UTF-8")
-    } else if let Some(at) = (0..file.len()).find(is_lone_return) {
-        (at, LONE_RETURN)
-    } else {
-        return Ok(());
-    };
-    Err(EnvFileError { line: 1 + count(b'\n', &file[..at]), reason: reason.to_owned() })
+    let Some(at) = (0..file.len()).find(is_lone_return) else { return Ok(()) };
+    Err(EnvFileError { line: 1 + count(b'\n', &file[..at]), reason: LONE_RETURN.to_owned() })
 }
 
 struct Parser<'a> {
@@ -240,6 +233,9 @@ fn take_name<'a>(rest: &mut &'a [u8]) -> Option<&'a str> {
 /// Consumes the current line, and returns it without its line ending.
 fn take_line<'a>(rest: &mut &'a [u8]) -> Result<&'a [u8], &'static str> {
     let line = take_while(rest, |byte| !b"\r\n".contains(&byte));
+    if line.contains(&0) {
+        return Err("this line has a NUL byte, which no variable can hold; save the file as UTF-8");
+    }
     take_while(rest, |byte| byte == b'\r');
     if !rest.is_empty() {
         *rest = rest.strip_prefix(b"\n").ok_or(LONE_RETURN)?;

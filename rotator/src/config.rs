@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
-use keyhole_domain::{SecretName, SectionName};
+use keyhole_domain::{SecretName, SectionName, decode_text};
 use nix::ifaddrs::getifaddrs;
 use nix::net::if_::InterfaceFlags;
 use toml::{Table, Value};
@@ -164,8 +164,9 @@ pub fn read(path: &Path) -> Result<RotatorConfig, ConfigError> {
     let mut merged = RotatorConfig::default();
     for path in paths {
         let file = path.display();
-        let text = std::fs::read_to_string(&path).map_err(|error| read_error(&path, error))?;
-        let config = parse(&text).map_err(|reason| ConfigError(format!("{file}{reason}")))?;
+        let bytes = std::fs::read(&path).map_err(|error| read_error(&path, error))?;
+        let text = decode_text(&bytes).map_err(|error| ConfigError(format!("{file}, {error}")))?;
+        let config = parse(text).map_err(|reason| ConfigError(format!("{file}{reason}")))?;
         let earlier_names = merged.names();
         if let Some(name) = config.names().iter().find(|name| earlier_names.contains(name)) {
             return Err(ConfigError(format!(
@@ -407,5 +408,14 @@ mod tests {
         assert!(error.contains("[a b]: invalid secret name"), "{error}");
         let error = read("/nonexistent/rotator.toml".as_ref()).unwrap_err().to_string();
         assert!(error.starts_with("cannot read /nonexistent/rotator.toml: "), "{error}");
+    }
+
+    #[test]
+    fn a_file_in_utf16_is_refused_with_its_name() {
+        let dir = tempfile::tempdir().unwrap();
+        let path = dir.path().join("rotator.toml");
+        std::fs::write(&path, b"[\0a\0]\0").unwrap();
+        let error = read(&path).err().unwrap().to_string();
+        assert!(error.contains("rotator.toml, line 1: this is not UTF-8"), "{error}");
     }
 }

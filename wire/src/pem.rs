@@ -4,7 +4,7 @@
 //! library's errors quote the offending line, which is the whole key if the file has lost its
 //! newlines, so they are never shown.
 
-use keyhole_domain::strip_bom;
+use keyhole_domain::{decode_text, strip_bom};
 use keyhole_secmem::{LockError, SecretBytes};
 use rustls::pki_types::pem::PemObject;
 use rustls::pki_types::{CertificateDer, PrivatePkcs8KeyDer};
@@ -27,6 +27,8 @@ pub enum PemError {
     LineEnds,
     #[error("a PEM section is damaged or truncated; copy the file again")]
     Damaged,
+    #[error("it is not UTF-8 text; save it as PEM in UTF-8")]
+    NotText,
     /// There is no locked memory left for the key.
     #[error(transparent)]
     Lock(#[from] LockError),
@@ -59,6 +61,8 @@ fn diagnose(text: &[u8], label: &'static str) -> PemError {
         PemError::Damaged
     } else if label == "PRIVATE KEY" && contains(text, "PRIVATE KEY-----") {
         PemError::KeyFormat
+    } else if decode_text(text).is_err() {
+        PemError::NotText
     } else {
         PemError::Missing(label)
     }

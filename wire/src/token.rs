@@ -10,7 +10,7 @@ pub(crate) mod base36;
 
 use std::fmt;
 
-use keyhole_domain::{JoinTerms, strip_bom_str};
+use keyhole_domain::{EncodingError, JoinTerms, decode_text};
 use keyhole_secmem::ct_eq;
 use sha2::{Digest, Sha256};
 use zeroize::{Zeroize, Zeroizing};
@@ -50,6 +50,8 @@ pub enum TokenError {
     Digits { part: &'static str },
     #[error("the labels of this join token are damaged: was it cut off?")]
     Terms,
+    #[error("not a join token: {0}")]
+    Encoding(#[from] EncodingError),
 }
 
 /// The kernel returned no random bytes for a new token.
@@ -83,8 +85,8 @@ impl JoinToken {
     }
 
     /// Reads a token from text. A byte-order mark, and white space around the token, are ignored.
-    pub fn parse(text: &str) -> Result<Self, TokenError> {
-        let text = strip_bom_str(text).trim();
+    pub fn parse(text: &(impl AsRef<[u8]> + ?Sized)) -> Result<Self, TokenError> {
+        let text = decode_text(text.as_ref())?.trim();
         let mut parts = text.split('-');
         if parts.next() != Some(PREFIX) {
             return Err(TokenError::NotAToken);

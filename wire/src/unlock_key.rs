@@ -4,7 +4,7 @@
 //! Invariants: no error message contains any part of a key. The text is returned in locked memory.
 //! All other copies that this module makes are overwritten.
 
-use keyhole_domain::strip_bom;
+use keyhole_domain::{EncodingError, decode_text};
 use keyhole_secmem::{Key32, LockError, SecretBytes, ct_eq};
 use sha2::{Digest, Sha256};
 use zeroize::Zeroizing;
@@ -27,6 +27,8 @@ pub enum UnlockKeyError {
     Length { len: usize },
     #[error("the unlock key's checksum does not match: was it mistyped?")]
     Checksum,
+    #[error("not an unlock key: {0}")]
+    Encoding(#[from] EncodingError),
     /// There is no locked memory left for the key.
     #[error(transparent)]
     Lock(#[from] LockError),
@@ -53,12 +55,11 @@ pub fn unlock_key_text(key: &Key32) -> Result<SecretBytes, UnlockKeyError> {
 
 /// Reads an unlock key from text. A byte-order mark, and white space around the key, are ignored.
 pub fn parse_unlock_key(text: &[u8]) -> Result<Key32, UnlockKeyError> {
-    let text = strip_bom(text).trim_ascii();
-    let digits = text.strip_prefix(PREFIX.as_bytes()).ok_or(UnlockKeyError::NotAKey)?;
+    let text = decode_text(text)?.trim_ascii();
+    let digits = text.strip_prefix(PREFIX).ok_or(UnlockKeyError::NotAKey)?;
     if digits.len() != DIGITS {
         return Err(UnlockKeyError::Length { len: text.len() });
     }
-    let digits = std::str::from_utf8(digits).map_err(|_| UnlockKeyError::Checksum)?;
     let mut bytes = Zeroizing::new([0; 32 + CHECKSUM_LEN]);
     base36::decode(digits, &mut bytes[..]).map_err(|_| UnlockKeyError::Checksum)?;
     let (key, sum) = bytes.split_at(32);

@@ -14,13 +14,14 @@ use std::os::unix::fs::{MetadataExt, OpenOptionsExt};
 use std::path::{Path, PathBuf};
 
 use ::pem::{EncodeConfig, LineEnding, Pem, encode_config};
+use keyhole_domain::decode_text;
 use keyhole_proto::v1;
 use keyhole_secmem::SecretBytes;
 use keyhole_terminal::failure::Failure;
 use keyhole_wire::pem;
 use keyhole_wire::tls::{Identity, LiveTls};
 use serde::{Deserialize, Serialize};
-use zeroize::Zeroize;
+use zeroize::{Zeroize, Zeroizing};
 
 use crate::atomic_file;
 
@@ -140,7 +141,7 @@ impl CredentialBundle {
     }
 
     /// The content of a credentials file.
-    pub fn to_text(&self) -> Result<zeroize::Zeroizing<String>, Failure> {
+    pub fn to_text(&self) -> Result<Zeroizing<String>, Failure> {
         Ok(toml::to_string_pretty(self).map_err(Failure::new)?.into())
     }
 
@@ -161,18 +162,20 @@ impl CredentialBundle {
 
     /// `file_name` is for messages.
     pub fn read_from(file: impl Read, file_name: impl Display) -> Result<Self, Failure> {
-        let mut text = io::read_to_string(file.take(MAX_FILE_BYTES))
+        let mut bytes = Zeroizing::new(Vec::new());
+        file.take(MAX_FILE_BYTES)
+            .read_to_end(&mut bytes)
             .map_err(|error| Failure::new(format!("cannot read {file_name}: {error}")))?;
-        let bundle = toml::from_str::<Self>(&text).map_err(|error| {
+        let text =
+            decode_text(&bytes).map_err(|error| Failure::new(format!("{file_name}, {error}")))?;
+        let bundle = toml::from_str::<Self>(text).map_err(|error| {
             // Do not show the message of the TOML library. It may quote a line of the file, and
             // this line could be the private key.
             let line = error.span().map_or(1, |span| text[..span.start].matches('\n').count() + 1);
             Failure::new(format!(
                 "{file_name}, line {line}: this is not a credentials file from 'keyhole operator create'"
             ))
-        });
-        text.zeroize();
-        let bundle = bundle?;
+        })?;
         match bundle.format {
             FORMAT => Ok(bundle),
             other => Err(Failure::new(format!(

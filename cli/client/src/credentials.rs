@@ -2,6 +2,7 @@
 
 use std::path::{Path, PathBuf};
 
+use keyhole_domain::decode_text;
 use keyhole_proto::v1::LogInRequest;
 use keyhole_proto::v1::ca_client::CaClient;
 use keyhole_secmem::SecretBytes;
@@ -35,7 +36,8 @@ pub(crate) async fn log_in(
 ) -> Result<LiveTls, Failure> {
     let mut roots = certificates(required("ca", &global.ca)?)?;
     expect_file("pod-token", token_file)?;
-    let token = String::from_utf8_lossy(read_file(token_file)?.trim_ascii()).into_owned();
+    let bytes = read_file(token_file)?;
+    let token = decode_text(&bytes).map_err(|error| unusable(token_file, error))?.trim().to_owned();
     let anonymous = LiveTls::new(None, roots.clone()).map_err(Failure::new)?;
     let (channel, _) = connect(address, &anonymous)
         .await

@@ -85,11 +85,12 @@ async fn run_docker(mut args: DockerArgs, global: &GlobalOptions) -> Result<(), 
     } else {
         ReplayedFiles::default()
     };
-    // Docker's client would silently ignore the key.
-    if is_deploy
-        && replayed.compose_files(&args.rest).iter().any(|file| extension::is_used_in(file))
-    {
-        return Err(not_deployed(NO_EXTENSION));
+    if is_deploy {
+        let files = replayed.compose_files(&args.rest).map_err(not_deployed)?;
+        // Docker's client would silently ignore the key.
+        if files.iter().any(|file| extension::is_used_in(file)) {
+            return Err(not_deployed(NO_EXTENSION));
+        }
     }
 
     // Handle signals first, so that the socket's directory is removed on exit.

@@ -6,6 +6,7 @@ use std::os::unix::fs::FileTypeExt;
 use std::path::Path;
 use std::process::Stdio;
 
+use keyhole_domain::decode_text;
 use keyhole_terminal::failure::Failure;
 
 use crate::program::MemoryFile;
@@ -51,7 +52,7 @@ impl ReplayedFiles {
     }
 
     /// The contents of the compose files in the arguments. Docker's client reports unreadable ones.
-    pub(crate) fn compose_files(&self, args: &[OsString]) -> Vec<String> {
+    pub(crate) fn compose_files(&self, args: &[OsString]) -> Result<Vec<String>, String> {
         let mut texts = Vec::new();
         let mut args = args.iter().filter_map(|arg| arg.to_str());
         while let Some(arg) = args.next() {
@@ -62,19 +63,20 @@ impl ReplayedFiles {
                 Some("") => args.next(),
                 attached => attached.map(|list| list.trim_start_matches('=')),
             };
-            for path in list.into_iter().flat_map(|list| list.split(',')) {
-                let path = match (path, &self.stdin) {
+            for name in list.into_iter().flat_map(|list| list.split(',')) {
+                let path = match (name, &self.stdin) {
                     ("-" | "/dev/stdin", Some(copy)) => copy.path(),
-                    _ => path.to_owned(),
+                    _ => name.to_owned(),
                 };
                 if Path::new(&path).is_file()
                     && let Ok(bytes) = std::fs::read(path)
                 {
-                    texts.push(String::from_utf8_lossy(&bytes).into_owned());
+                    let text = decode_text(&bytes).map_err(|error| format!("{name}, {error}"))?;
+                    texts.push(text.to_owned());
                 }
             }
         }
-        texts
+        Ok(texts)
     }
 
     /// Standard input from its beginning. `None` if no compose file comes from there.

@@ -6,6 +6,7 @@ use std::io::{self, ErrorKind};
 
 use clap::Command;
 use keyhole_client::options::environment_file::{self, Line};
+use keyhole_domain::NOT_UTF8;
 
 use super::config::{UnitEnvironment, intended_variable, known_variables};
 
@@ -24,6 +25,7 @@ impl UnitFile {
     /// Reads [`UNIT_FILE`]. A missing file is empty.
     pub(crate) fn read() -> io::Result<Self> {
         match std::fs::read(UNIT_FILE) {
+            // systemd skips comments in any encoding, and keeps a byte-order mark. `warnings` reports the rest.
             Ok(bytes) => Ok(Self::parse(&String::from_utf8_lossy(&bytes))),
             Err(error) if error.kind() == ErrorKind::NotFound => Ok(Self::default()),
             Err(error) => Err(error),
@@ -45,8 +47,8 @@ impl UnitFile {
 
     /// A message for each line that does not do what its author intended.
     pub(crate) fn warnings(&self, command_line: CommandLine) -> Vec<String> {
-        if self.0.iter().any(|line| line.name.contains('\0')) {
-            return vec![format!("{UNIT_FILE} is probably saved as UTF-16; save it as UTF-8")];
+        if let Some(line) = self.0.iter().find(|line| !is_text(line)) {
+            return vec![format!("{UNIT_FILE}, line {}: {NOT_UTF8}", line.number)];
         }
         let known = known_variables(&command_line());
         self.0
@@ -84,6 +86,11 @@ fn mistake(line: &Line, known: &[String]) -> Option<String> {
         .iter()
         .any(|prefix| name.starts_with(prefix))
         .then(|| format!("{name} sets no option; 'man keyhole' lists the options"))
+}
+
+fn is_text(line: &Line) -> bool {
+    let mut parts = [Some(&line.name), line.value.as_ref()].into_iter().flatten();
+    !parts.any(|part| part.contains(['\0', char::REPLACEMENT_CHARACTER]))
 }
 
 fn is_name(text: &str) -> bool {
@@ -129,17 +136,18 @@ mod tests {
             ("keyhole_manager_run_kek_file=hunter2", "mean KEYHOLE_MANAGER_RUN_KEK_FILE?"),
             ("KEYHOLE_KEK_FILE=hunter2", "mean KEYHOLE_MANAGER_RUN_KEK_FILE?"),
             ("KEYHOLE_MANAGER_RUN_STICK=hunter2", "sets no option"),
+            ("K\0E\0Y\0=\0", "not UTF-8"),
+            ("HSM_PIN=hunter2\u{fffd}", "not UTF-8"),
         ] {
             let found = mistakes(&format!("{line}\nHSM_PIN=1\n")).concat();
             assert!(found.contains("line 1: ") && found.contains(reason), "{line}: {found}");
             assert!(!found.contains("hunter2"), "{found}");
         }
-        assert!(mistakes("K\0E\0Y\0=\0").concat().contains("UTF-16"));
     }
 
     #[test]
     fn comments_and_the_variables_of_other_programs_are_no_mistakes() {
-        let text = "\u{feff}# a=b\r\nKEYHOLE_HSM_PIN=1\r\nVAULT_TOKEN='a\nb'\nKEYHOLE_NODE_RUN_OWN_NAMESPACES=1\nKEYHOLE_CONFIG=/a#b";
+        let text = "\u{feff}# a=b\r\n# \u{fffd}\nKEYHOLE_HSM_PIN=1\r\nVAULT_TOKEN='a\nb'\nKEYHOLE_NODE_RUN_OWN_NAMESPACES=1\nKEYHOLE_CONFIG=/a#b";
         assert_eq!(mistakes(text), [""; 0]);
     }
 }

@@ -9,7 +9,7 @@ use std::os::fd::{AsFd, BorrowedFd};
 use std::path::Path;
 
 use clap::Args;
-use keyhole_domain::{MAX_SECRET_BYTES, SecretName, ValueLenError};
+use keyhole_domain::{MAX_SECRET_BYTES, NOT_UTF8, SecretName, ValueLenError};
 use keyhole_secmem::{ReadError, SecretBytes, harden};
 use rustix::fs::{FileType, fstat, stat};
 
@@ -125,6 +125,7 @@ impl ValueOptions {
     ) -> Result<SecretBytes, Failure> {
         let reason = match read_value(fd) {
             Ok(value) if value.is_empty() && !self.allow_empty => empty_value(),
+            Ok(value) if self.is_template && value.as_slice().contains(&0) => NOT_UTF8.to_owned(),
             Ok(value) => return Ok(value),
             Err(ReadError::TooLarge { size, .. }) => ValueLenError::TooLarge { size }.to_string(),
             Err(ReadError::Io(error)) => format!("cannot read it: {error}"),

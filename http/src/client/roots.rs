@@ -2,7 +2,8 @@
 
 use std::path::Path;
 
-use keyhole_domain::strip_bom;
+use keyhole_domain::{decode_text, strip_bom};
+use keyhole_wire::pem::PemError;
 use rustls::RootCertStore;
 use rustls::pki_types::CertificateDer;
 use rustls::pki_types::pem::PemObject;
@@ -52,6 +53,9 @@ impl Roots {
         match roots
             .add_parsable_certificates(CertificateDer::pem_slice_iter(strip_bom(&text)).flatten())
         {
+            (0, _) if decode_text(&text).is_err() => {
+                Err(format!("cannot use {name}: {}", PemError::NotText).into())
+            }
             (0, _) => Err(format!("{name} contains no PEM certificate").into()),
             _ => Ok(Self(roots)),
         }

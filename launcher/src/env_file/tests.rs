@@ -174,11 +174,19 @@ fn an_import_refuses_a_broken_file_with_its_line() {
         (b"A=1\nB: hunter2=", "line 2: this is not NAME=VALUE"),
         (b"A='hunter2\nB=1", "line 1: the quote ' is never closed"),
         (b"A='hun'ter2", "line 1: text follows"),
-        (b"A=1\nB=hunter\xe4", "line 2: this is not UTF-8"),
-        (b"A\0=\0", "line 1: this is not UTF-8"),
         (b"A=1\rB=hunter2\r", "line 1: a line ends with CR"),
     ] {
         let error = error(text, Literal);
         assert!(error.starts_with(expected), "{error}");
+    }
+}
+
+#[test]
+fn a_run_refuses_utf16() {
+    for text in ["A=hunter2", "# comment\r\nA=hunter2\r\n", "\u{feff}A=hunter2\n"] {
+        for encode in [u16::to_le_bytes, u16::to_be_bytes] {
+            let error = error(Vec::from_iter(text.encode_utf16().flat_map(encode)), Run);
+            assert!(error.contains("UTF-8"), "{text:?}: {error}");
+        }
     }
 }

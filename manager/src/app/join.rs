@@ -103,8 +103,7 @@ pub(super) async fn join_with(
 }
 
 pub(super) fn read_token(file: &Path) -> Result<JoinToken, StartError> {
-    let text =
-        fs::read_to_string(file).map(Zeroizing::new).map_err(|e| StartError::token(file, &e))?;
+    let text = fs::read(file).map(Zeroizing::new).map_err(|e| StartError::token(file, &e))?;
     JoinToken::parse(&text).map_err(|e| StartError::token(file, &e))
 }
 

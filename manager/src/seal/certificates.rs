@@ -141,15 +141,7 @@ fn embedded_key(value: &[u8]) -> Option<PrivateKeyDer<'static>> {
 
 pub(super) fn certificates(value: &[u8]) -> Vec<Certificate> {
     let mut search = Search { found: Vec::new(), attempts: 0 };
-    match value {
-        // Windows PowerShell writes UTF-16.
-        [0xff, 0xfe, rest @ ..] | [0xfe, 0xff, rest @ ..] => {
-            let text =
-                Zeroizing::new(Vec::from_iter(rest.iter().copied().filter(|byte| *byte != 0)));
-            search.scan(&text, 0);
-        }
-        _ => search.scan(value, 0),
-    }
+    search.scan(value, 0);
     search.found
 }
 
@@ -292,8 +284,6 @@ mod tests {
         let (certificate, key) = certificate(3, 1, IsCa::NoCa);
         let pem = certificate.pem();
         let der = certificate.der().to_vec();
-        let utf_16 =
-            [0xff, 0xfe].into_iter().chain(pem.bytes().flat_map(|byte| [byte, 0])).collect();
         let texts = [
             format!("subject=shop\r\n{key}{}", pem.replace('\n', "\r\n")),
             format!("tls:\n  crt: |\n    {}", pem.replace('\n', "\n    ")),
@@ -302,7 +292,7 @@ mod tests {
             pem.replace("CERTIFICATE", "TRUSTED CERTIFICATE"),
         ];
         let in_a_store = [b"\xfe\xed\xfe\xedX.509", &der[..], b"rest"].concat();
-        for value in texts.map(String::into_bytes).into_iter().chain([der, utf_16, in_a_store]) {
+        for value in texts.map(String::into_bytes).into_iter().chain([der, in_a_store]) {
             assert_eq!(
                 certificate_expiry(&value),
                 Some(MARCH_1),

@@ -3,7 +3,7 @@
 //!
 //! Invariant: keys are kept in locked memory, and short-lived copies are wiped. On the disk, only
 //! the key file has a key that is not encrypted.
-use keyhole_domain::strip_bom;
+use keyhole_domain::decode_text;
 use keyhole_secmem::{Key32, SecretBytes};
 use keyhole_wire::seal::{Cipher, NONCE_LEN, TAG_LEN};
 use nix::unistd::User;
@@ -32,7 +32,9 @@ pub enum KeyError {
          readable by its owner only (chmod 600)"
     )]
     Exposed { file: String, mode: u32, uid: u32 },
-    #[error("{file} is not a key file: it must hold {PREFIX} and {HEX_DIGITS} hexadecimal digits")]
+    #[error(
+        "{file} is not a key file: it must hold {PREFIX} and {HEX_DIGITS} hexadecimal digits, in UTF-8"
+    )]
     Malformed { file: String },
     #[error("the wrapped key cannot be decrypted")]
     Wrong,
@@ -162,7 +164,7 @@ fn key_text(key: &Key32) -> Zeroizing<Vec<u8>> {
 }
 
 fn parse_key(text: &[u8]) -> Option<Zeroizing<[u8; 32]>> {
-    let digits = strip_bom(text).strip_prefix(PREFIX.as_bytes())?.trim_ascii_end();
+    let digits = decode_text(text).ok()?.strip_prefix(PREFIX)?.trim_ascii_end().as_bytes();
     if digits.len() != HEX_DIGITS {
         return None;
     }

@@ -286,8 +286,10 @@ fn read_root(path: &Path) -> Result<Vec<u8>, JoinError> {
 }
 
 pub(crate) fn read_token(path: &Path) -> Result<JoinToken, JoinError> {
-    JoinToken::parse(&read_text(path)?)
-        .map_err(|source| JoinError::Token { path: path.to_owned(), source })
+    let bytes = std::fs::read(path)
+        .map(Zeroizing::new)
+        .map_err(|source| JoinError::TokenFile { path: path.to_owned(), source })?;
+    JoinToken::parse(&bytes).map_err(|source| JoinError::Token { path: path.to_owned(), source })
 }
 
 /// Gets the root CA's certificate from a manager that is not verified yet. The certificate is

@@ -4,7 +4,7 @@ use std::fs::File;
 use std::io::Read;
 use std::path::Path;
 
-use keyhole_domain::strip_bom_str;
+use keyhole_domain::decode_text;
 use zeroize::Zeroizing;
 
 use super::failure::Failure;
@@ -30,15 +30,11 @@ impl AdminFile {
         if length as u64 > MAX_FILE_BYTES {
             return Err(read_error(&format!("it is larger than {MAX_FILE_BYTES} bytes")));
         }
-        let text =
-            std::str::from_utf8(&bytes).ok().filter(|text| !text.contains('\0')).ok_or_else(
-                || read_error(&"it is not UTF-8, but perhaps UTF-16 or Latin-1; save it as UTF-8"),
-            )?;
-        Ok(Self::parse(text))
+        Ok(Self::parse(decode_text(&bytes).map_err(|error| read_error(&error))?))
     }
 
     pub(super) fn parse(text: &str) -> Self {
-        let lines = strip_bom_str(text)
+        let lines = text
             .split(['\n', '\r'])
             .map(str::trim)
             .filter(|line| !line.is_empty() && !line.starts_with(['#', ';']));

@@ -72,8 +72,8 @@ fn passphrase_files_tolerate_editor_differences() {
     fs::remove_file(&backup).unwrap();
     let refusals: [(&[u8], &str); 4] = [
         (b"correct horse\nlogin: ann\n", "has several lines"),
-        (b"\xff\xfec\0o\0r\0r\0e\0c\0t\0", "is in UTF-16"),
-        (b"c\0o\0r\0r\0e\0c\0t\0", "is in UTF-16"),
+        (b"\xff\xfec\0o\0r\0r\0e\0c\0t\0", "is not UTF-8"),
+        (b"c\0o\0r\0r\0e\0c\0t\0", "is not UTF-8"),
         (b"\xef\xbb\xbf\r\n", "is empty"),
     ];
     for (saved, reason) in refusals {

@@ -512,6 +512,45 @@ fn pem_files_may_have_a_bom_and_crlf() {
     assert_eq!(output.stdout, "pw\n", "{}", output.stderr);
 }
 
+/// Windows PowerShell saves UTF-16. Without a byte-order mark, that is also valid UTF-8.
+#[test]
+#[ignore = "needs root"]
+fn a_file_in_utf16_is_refused_with_its_name() {
+    let cluster = cluster();
+    let before = state(&cluster);
+    let path = |name: &str| cluster.test_env().dir().join(name).display().to_string();
+    let file = path("saved");
+    let data = path("new");
+    let template = format!("rendered={file}");
+    let node_data = path("new-node");
+    let join = ["--join", "127.0.0.1:1", "--token-file", &file];
+    let issuer =
+        "operator create a --role writer --audience a --claim a=a --issuer https://127.0.0.1:1";
+    let commands = [
+        vec!["--config", &file, "secret", "ls"],
+        vec!["--context-dir", &data, "context", "create", "x", "--from", &file],
+        vec!["secret", "import", "--prefix", "shop.", "--env-file", &file],
+        vec!["secret", "apply", "--template", &template],
+        vec!["service", "apply", "-f", &file],
+        vec!["cluster", "ca", "--rotate", "--ca-cert", &file, "--ca-key", &file],
+        vec!["cluster", "restore", "--data-dir", &data, "--from", &file, "--identity-file", &file],
+        vec!["docker", "stack", "deploy", "-c", &file, "shop"],
+        issuer.split(' ').chain(["--issuer-ca", &file]).collect(),
+        [&["manager", "run", "--data-dir", &data, "--listen", "127.0.0.1:0"], &join[..]].concat(),
+        [&["node", "run", "--data-dir", &node_data], &join[..]].concat(),
+    ];
+    for text in ["\u{feff}A='{{ secret `pw` }}'\r\n", "A='{{ secret `pw` }}'\r\n"] {
+        write_private(&file, &Vec::from_iter(text.encode_utf16().flat_map(u16::to_le_bytes)));
+        for words in &commands {
+            let output = cluster.keyhole(words);
+            assert_eq!(output.code, REFUSED, "{words:?}: {output:?}");
+            let said = output.stderr;
+            assert!(said.contains(&file) && said.contains("not UTF-8 text"), "{words:?}: {said}");
+        }
+    }
+    assert_eq!(state(&cluster), before);
+}
+
 /// Scripts may clear a variable by setting it to an empty text. If a variable has a wrong value,
 /// the error names the variable, and not an option that nobody typed.
 #[test]

@@ -12,10 +12,12 @@ use std::path::Path;
 
 use keyhole_client::credentials::expect_file;
 use keyhole_client::seal::SealRecipient;
+use keyhole_domain::decode_text;
 use keyhole_proto::v1;
 use keyhole_secmem::{ReadError, SecretBytes};
 use keyhole_terminal::failure::Failure;
 use keyhole_terminal::value::protect_process;
+use keyhole_wire::pem::PemError;
 use keyhole_wire::seal::InputPurpose;
 
 const MAX_FILE_BYTES: usize = 64 << 10;
@@ -78,14 +80,16 @@ fn open(source: &Path) -> Result<File, Failure> {
 }
 
 fn read(source: &Path, from: BorrowedFd<'_>) -> Result<SecretBytes, Failure> {
-    SecretBytes::read_from(from, MAX_FILE_BYTES).map_err(|error| match error {
+    let text = SecretBytes::read_from(from, MAX_FILE_BYTES).map_err(|error| match error {
         ReadError::Io(error) => read_failure(source, &error),
         ReadError::Empty => read_failure(source, &"it is empty"),
         ReadError::TooLarge { limit, .. } => {
             read_failure(source, &format!("it is larger than {limit} bytes"))
         }
         error => read_failure(source, &error),
-    })
+    })?;
+    decode_text(text.as_slice()).map_err(|_| read_failure(source, &PemError::NotText))?;
+    Ok(text)
 }
 
 fn read_failure(source: &Path, error: &dyn std::fmt::Display) -> Failure {

@@ -7,6 +7,7 @@ use std::path::Path;
 
 use base64::Engine;
 use base64::engine::general_purpose::URL_SAFE_NO_PAD;
+use keyhole_domain::decode_text;
 use keyhole_http::BoxError;
 use keyhole_http::oidc::{MAX_TOKEN_BYTES, ProviderClient};
 use keyhole_proto::v1;
@@ -15,7 +16,7 @@ use keyhole_terminal::text::printable;
 use percent_encoding::{NON_ALPHANUMERIC, utf8_percent_encode};
 use serde::Deserialize;
 use serde_json::{Map, Value};
-use zeroize::ZeroizeOnDrop;
+use zeroize::{ZeroizeOnDrop, Zeroizing};
 
 /// No rule would use these claims. Without them, a token cannot be rebuilt from the others.
 const PROTOCOL_CLAIMS: [&str; 10] =
@@ -31,7 +32,7 @@ impl IdToken {
                 "the token is larger than 15 KiB; let the provider include fewer groups",
             ));
         }
-        let token = self.0.trim_start_matches('\u{feff}').trim();
+        let token = self.0.trim();
         if token.is_empty() {
             return Err(Failure::new("the token is empty; check the step that gets it"));
         }
@@ -108,7 +109,10 @@ pub(super) async fn find(
 fn read(path: &Path) -> io::Result<IdToken> {
     let file: Box<dyn Read> =
         if path.as_os_str() == "-" { Box::new(io::stdin()) } else { Box::new(File::open(path)?) };
-    io::read_to_string(file.take(MAX_TOKEN_BYTES as u64 + 1)).map(IdToken)
+    let mut bytes = Zeroizing::new(Vec::new());
+    // Enough for `reveal` to see that a token is too large.
+    file.take(2 * MAX_TOKEN_BYTES as u64).read_to_end(&mut bytes)?;
+    Ok(IdToken(decode_text(&bytes).map_err(io::Error::other)?.to_owned()))
 }
 
 async fn ask_github(url: &str, settings: &v1::LoginSettings) -> Result<IdToken, BoxError> {

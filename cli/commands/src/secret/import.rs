@@ -9,7 +9,7 @@ use keyhole_client::manager::ManagerClient;
 use keyhole_client::options::global::GlobalOptions;
 use keyhole_client::options::labels::{self, Label};
 use keyhole_client::secrets::{AppliedSecret, SecretChange, apply, item_values, result_lines};
-use keyhole_domain::{SecretName, SectionName};
+use keyhole_domain::{SecretName, SectionName, decode_text};
 use keyhole_launcher::env_file::{self, EnvDialect, EnvVariable, MAX_FILE_BYTES};
 use keyhole_proto::v1;
 use keyhole_rotator::config::StoreSection;
@@ -162,7 +162,8 @@ impl SecretImportArgs {
         let file = path.display();
         let bytes = read_env_file(path)?;
         let dialect = if self.literal { EnvDialect::Literal } else { EnvDialect::Import };
-        let variables = env_file::parse(&bytes, dialect)
+        let text = decode_text(&bytes).map_err(|error| Failure::new(format!("{file}, {error}")))?;
+        let variables = env_file::parse(text.as_bytes(), dialect)
             .map_err(|error| Failure::new(format!("{file}, {error}")))?;
 
         let mut values = Vec::new();

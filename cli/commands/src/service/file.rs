@@ -4,7 +4,9 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::fmt::Display;
 
 use keyhole_client::options::update::{format_monitor, parse_monitor};
-use keyhole_domain::{OnRotate, PodPattern, SERVICE_FILE_LABEL, ServiceName, UpdateConfig};
+use keyhole_domain::{
+    OnRotate, PodPattern, SERVICE_FILE_LABEL, ServiceName, UpdateConfig, decode_text,
+};
 use keyhole_proto::v1;
 use keyhole_wire::records::{grant_window, update_config, update_config_record};
 use serde::{Deserialize, Serialize};
@@ -75,13 +77,8 @@ impl LineIndex {
 
 /// Parses a file of services. An error begins with its line number.
 pub(crate) fn parse(bytes: &[u8]) -> Result<ServiceFile, String> {
-    let index = LineIndex::new(bytes);
-    let not_utf8 = "this is not UTF-8, but perhaps UTF-16 or Latin-1; save the file as UTF-8";
-    let text =
-        std::str::from_utf8(bytes).map_err(|error| index.error(error.valid_up_to(), not_utf8))?;
-    if let Some(offset) = text.find('\0') {
-        return Err(index.error(offset, not_utf8));
-    }
+    let text = decode_text(bytes).map_err(|error| error.to_string())?;
+    let index = LineIndex::new(text.as_bytes());
     let form: FileForm<Spanned<String>> = toml::from_str(text).map_err(|error| {
         let hint = "the file is TOML, as 'keyhole service export' prints it, and a label with a dot needs quotes";
         index.error(error.span().unwrap_or_default().start, format!("{}; {hint}", error.message()))

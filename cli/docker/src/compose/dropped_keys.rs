@@ -5,6 +5,7 @@
 
 use std::path::Path;
 
+use keyhole_domain::decode_text;
 use serde_json::Value;
 use yaml_rust2::YamlLoader;
 use yaml_rust2::parser::{Event, MarkedEventReceiver, Parser};
@@ -22,7 +23,14 @@ const MAX_DEPTH: usize = 20;
 
 /// Refuses each service that would start without one of its settings, or one of its secrets'.
 pub(super) fn refuse(model: &mut ProjectModel, resolver: &ComposeResolver, config: &Value) {
-    let declared = load_all(resolver.files(), &resolver.project_dir(), 0);
+    let declared = match load_all(resolver.files(), &resolver.project_dir(), 0) {
+        Ok(declared) => declared,
+        // Only the services are refused, so that `down` still works.
+        Err(reason) => {
+            model.services.values_mut().for_each(|service| *service = Err(reason.clone()));
+            return;
+        }
+    };
     let dropped = |kind: &str, name: &str| {
         missing(&declared[kind][name][KEY], &config[kind][name][KEY])
             .map(|path| format!("{kind}.{name}.{KEY}{path}"))
@@ -48,7 +56,8 @@ pub(super) fn lost_limits(
     config: &Value,
     services: &[&String],
 ) -> Vec<String> {
-    let declared = load_all(resolver.files(), &resolver.project_dir(), 0);
+    // `refuse` reports the error.
+    let declared = load_all(resolver.files(), &resolver.project_dir(), 0).unwrap_or_default();
     let mut warnings = Vec::new();
     for &name in services {
         let [earlier, resolved] =
@@ -127,29 +136,39 @@ pub(super) fn merge(base: &mut Value, later: Value) {
     }
 }
 
-fn load_all(files: impl IntoIterator<Item: AsRef<Path>>, dir: &Path, depth: usize) -> Value {
+fn load_all(
+    files: impl IntoIterator<Item: AsRef<Path>>,
+    dir: &Path,
+    depth: usize,
+) -> Result<Value, String> {
     let mut merged = Value::Null;
-    for document in files.into_iter().flat_map(|file| read(file.as_ref())) {
+    let files = files.into_iter().map(|file| read(file.as_ref()));
+    for document in files.collect::<Result<Vec<_>, _>>()?.into_iter().flatten() {
         for include in items(&document["include"]) {
             let paths = one_or_many(include.get("path").unwrap_or(include));
             let files = Vec::from_iter(paths.iter().map(|path| dir.join(text(path))));
             if let Some(first) = files.first()
                 && depth < MAX_DEPTH
             {
-                merge(&mut merged, load_all(&files, &first.with_file_name("."), depth + 1));
+                merge(&mut merged, load_all(&files, &first.with_file_name("."), depth + 1)?);
             }
         }
         let mut extended = document.clone();
         let services = extended.get_mut("services").and_then(Value::as_object_mut);
         for (name, service) in services.into_iter().flatten() {
-            *service = extended_service(&document, name, dir, depth);
+            *service = extended_service(&document, name, dir, depth)?;
         }
         merge(&mut merged, extended);
     }
-    merged
+    Ok(merged)
 }
 
-fn extended_service(document: &Value, name: &str, dir: &Path, depth: usize) -> Value {
+fn extended_service(
+    document: &Value,
+    name: &str,
+    dir: &Path,
+    depth: usize,
+) -> Result<Value, String> {
     let service = &document["services"][name];
     let extends = &service["extends"];
     let mut merged = Value::Null;
@@ -158,14 +177,14 @@ fn extended_service(document: &Value, name: &str, dir: &Path, depth: usize) -> V
     {
         merged = match extends["file"].as_str().map(|file| dir.join(file)) {
             Some(file) => {
-                let other = read(&file).pop().unwrap_or_default();
-                extended_service(&other, base, &file.with_file_name("."), depth + 1)
+                let other = read(&file)?.pop().unwrap_or_default();
+                extended_service(&other, base, &file.with_file_name("."), depth + 1)?
             }
-            None => extended_service(document, base, dir, depth + 1),
+            None => extended_service(document, base, dir, depth + 1)?,
         };
     }
     merge(&mut merged, service.clone());
-    merged
+    Ok(merged)
 }
 
 fn one_or_many(value: &Value) -> &[Value] {
@@ -173,14 +192,15 @@ fn one_or_many(value: &Value) -> &[Value] {
 }
 
 /// The documents of a file. Only Compose can read some, such as one whose path has a variable.
-fn read(file: &Path) -> Vec<Value> {
-    parse(&std::fs::read_to_string(file).unwrap_or_default())
+fn read(file: &Path) -> Result<Vec<Value>, String> {
+    let bytes = std::fs::read(file).unwrap_or_default();
+    let text = decode_text(&bytes).map_err(|error| format!("{}, {error}", file.display()))?;
+    Ok(parse(text))
 }
 
 pub(super) fn parse(text: &str) -> Vec<Value> {
     let mut loader = TagMarker::default();
-    let _unreadable =
-        Parser::new_from_str(text.trim_start_matches('\u{feff}')).load(&mut loader, true);
+    let _unreadable = Parser::new_from_str(text).load(&mut loader, true);
     let mut documents = Vec::from_iter(loader.0.documents().iter().cloned().map(yaml_to_json));
     documents.iter_mut().for_each(expand_merge_keys);
     documents
@@ -261,10 +281,24 @@ mod tests {
             ("job", "{extends: job, x-keyhole: {env: {B: b}}}", false),
         ] {
             std::fs::write(&files[1], format!("services: {{{name}: {service}}}")).unwrap();
-            let declared = &load_all(&files, dir.path(), 0)["services"][name][KEY];
+            let declared = &load_all(&files, dir.path(), 0).unwrap()["services"][name][KEY];
             let path = missing(declared, &json!({"env": {"B": "b"}}));
             assert_eq!(path.as_deref(), is_dropped.then_some(".env.A"), "{service}");
             assert_eq!(missing(declared, &json!({"env": {"A": "a", "B": "b"}})), None);
+        }
+    }
+
+    #[test]
+    fn a_file_in_another_encoding_is_not_skipped() {
+        let dir = tempfile::tempdir().unwrap();
+        let file = dir.path().join("compose.yaml");
+        std::fs::write(dir.path().join("base.yaml"), b"\xff\xfe{\0}\0").unwrap();
+        for text in
+            ["include: [base.yaml]", "services: {a: {extends: {file: base.yaml, service: b}}}"]
+        {
+            std::fs::write(&file, text).unwrap();
+            let error = load_all([&file], dir.path(), 0).unwrap_err();
+            assert!(error.contains("base.yaml, line 1: this is not UTF-8"), "{error}");
         }
     }
 }

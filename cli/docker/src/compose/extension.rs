@@ -91,10 +91,8 @@ pub(super) fn misspelt_key(parent: &Value) -> Option<&String> {
 
 /// Whether the text of a compose file has the key below a service or a secret.
 pub(crate) fn is_used_in(file: &str) -> bool {
-    // The NUL bytes are those of UTF-16, which Docker reads too.
-    let file = file.replace(['\0', '\u{feff}', char::REPLACEMENT_CHARACTER], "");
     file.contains(KEY)
-        && parse(&file)
+        && parse(file)
             .map_or(true, |config| has_key(&config["services"]) || has_key(&config["secrets"]))
 }
 

@@ -9,6 +9,7 @@ use keyhole_client::manager::ManagerClient;
 use keyhole_client::options::global::GlobalOptions;
 use keyhole_commands::cluster::lock::show_first_key;
 use keyhole_commands::cluster::passphrase::{prompt_passphrase, read_passphrase, read_secret};
+use keyhole_domain::decode_text;
 use keyhole_manager::app;
 use keyhole_manager::seal::backup::BackupKey;
 use keyhole_manager::unlock::UnlockProgram;
@@ -64,6 +65,8 @@ impl ClusterRestoreArgs {
             (_, Some(source)) => {
                 expect_file("identity-file", source)?;
                 let identities = read_secret(source, "the identities", MAX_IDENTITIES_BYTES)?;
+                decode_text(identities.as_slice())
+                    .map_err(|error| Failure::new(format!("{}, {error}", source.display())))?;
                 BackupKey::Identities(identities)
             }
             (Some(source), None) => BackupKey::Passphrase(read_passphrase(console, source)?),

@@ -444,8 +444,7 @@ fn read_token(console: &mut Console, role: &str) -> Result<JoinToken, Failure> {
         ));
     }
     let input = prompt_secret(console, "join token", MAX_TOKEN_INPUT_BYTES)?;
-    let text = std::str::from_utf8(input.as_slice()).unwrap_or_default();
-    JoinToken::parse(text).map_err(Failure::new)
+    JoinToken::parse(input.as_slice()).map_err(Failure::new)
 }
 
 /// A pipe with the token, because the manager reads it from a file.

@@ -13,7 +13,7 @@ use keyhole_client::options::global::GlobalOptions;
 use keyhole_client::options::host::ManagerAddress;
 use keyhole_client::rotator::registration::{LABEL, Registration};
 use keyhole_client::rotator::{OPERATOR_FILE, sections};
-use keyhole_domain::SecretName;
+use keyhole_domain::{SecretName, decode_text};
 use keyhole_proto::v1;
 use keyhole_proto::v1::rotate_at_source_request::{Begin, Step};
 use keyhole_rotator::config::{self, Section};
@@ -185,11 +185,13 @@ impl RotatorAddArgs {
                 .map(|parsed| parsed.secrets)
                 .map_err(|reason| Failure::new(format!("{file}{reason}")))
         };
-        let before = match std::fs::read_to_string(&self.files.file) {
-            Err(error) if error.kind() == std::io::ErrorKind::NotFound => String::new(),
+        let bytes = match std::fs::read(&self.files.file) {
+            Err(error) if error.kind() == std::io::ErrorKind::NotFound => Vec::new(),
             read => read.map_err(|error| Failure::new(format!("cannot read {file}: {error}")))?,
         };
-        let added = match parse(&before)?.remove(&self.secret) {
+        let before =
+            decode_text(&bytes).map_err(|error| Failure::new(format!("{file}, {error}")))?;
+        let added = match parse(before)?.remove(&self.secret) {
             None if before.is_empty() => text,
             None => format!("\n{text}"),
             Some(existing)
@@ -211,7 +213,7 @@ impl RotatorAddArgs {
             }
         };
 
-        let section = parse(&(before + &added))?
+        let section = parse(&format!("{before}{added}"))?
             .remove(&self.secret)
             .ok_or_else(|| Failure::new(format!("cannot add [{name}] to {file}")))?;
         if let Some(conflict) = section.conflict {

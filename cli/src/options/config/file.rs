@@ -5,6 +5,7 @@ use std::fs::File;
 use std::io::Read;
 use std::path::Path;
 
+use keyhole_domain::decode_text;
 use keyhole_terminal::failure::Failure;
 use toml::Table;
 use toml::de::{DeTable, DeValue};
@@ -33,9 +34,8 @@ impl OptionsFile {
         if bytes.len() as u64 > MAX_FILE_BYTES {
             return Err(unreadable(format!("it has more than {} MiB", MAX_FILE_BYTES >> 20)));
         }
-        let text =
-            String::from_utf8(bytes).map_err(|_| unreadable("it is not UTF-8 text".to_owned()))?;
-        Self::parse(name, &text)
+        let text = decode_text(&bytes).map_err(|error| unreadable(error.to_string()))?;
+        Self::parse(name, text)
     }
 
     /// Parses `text`, the content of the file `name`.
