@@ -46,6 +46,8 @@ pub struct PendingRaise {
     holdouts: Vec<String>,
     /// Whether one of them is running.
     pub has_older_manager: bool,
+    /// One of those that can lead.
+    older_voter: Option<u64>,
     /// The time until the raise. `None` if that depends on the holdouts.
     remaining: Option<Duration>,
     /// How the raise would change the nodes of a service.
@@ -60,6 +62,7 @@ impl PendingRaise {
         }
         let mut holdouts = Vec::new();
         let mut has_older_manager = false;
+        let mut older_voter = None;
         let mut upgraded_voters = 0;
         let mut shortest_uptime = Duration::MAX;
         let mut shortest_silence = Duration::MAX;
@@ -71,6 +74,9 @@ impl PendingRaise {
                 }
                 ManagerRelease::Running { version, .. } => {
                     has_older_manager = true;
+                    if *voter {
+                        older_voter = Some(*id);
+                    }
                     holdouts.push(format!("{hostname} ({address}) runs keyhole {version}"));
                 }
                 ManagerRelease::Silent(silence) => {
@@ -94,9 +100,15 @@ impl PendingRaise {
             members: state.members().keys().copied().collect(),
             holdouts,
             has_older_manager,
+            older_voter,
             remaining,
             placement,
         })
+    }
+
+    /// The manager that should lead in place of an upgraded one, which runs no rollouts below the floor.
+    pub fn preferred_leader(&self) -> Option<u64> {
+        if self.is_below_floor { self.older_voter } else { None }
     }
 
     /// The command of the automatic raise, if its time has come.
