@@ -325,8 +325,8 @@ fn retire(
         }
         if !was_retired {
             steps.push(PlanStep::Warn(format!(
-                "service {0} stays in Keyhole, because an operator has changed its settings; \
-                 remove it with 'keyhole service rm {0}'",
+                "service {0} stays in Keyhole, because an operator or an upgrade has changed its \
+                 settings; remove it with 'keyhole service rm {0}'",
                 found.name
             )));
         }

@@ -166,7 +166,9 @@ fn cluster_facts(
 fn manager_facts(manager: &v1::ManagerInfo) -> ManagerFacts {
     ManagerFacts {
         member: manager.member,
-        hostname: manager.hostname.clone(),
+        // The managers of 0.1 stored no host name.
+        hostname: if manager.hostname.is_empty() { &manager.address } else { &manager.hostname }
+            .clone(),
         outage: (!manager.reached).then_some(Outage { since: Timestamp(manager.away_since) }),
         store_work: manager.store_work.clone(),
         problems: manager.problems.iter().map(|problem| reported_by(manager, problem)).collect(),

@@ -67,6 +67,12 @@ impl PendingRaise {
         let mut shortest_uptime = Duration::MAX;
         let mut shortest_silence = Duration::MAX;
         for Member { id, hostname, address, voter, .. } in state.members().values() {
+            // The managers of 0.1 stored no host name.
+            let name = if hostname.is_empty() {
+                address.clone()
+            } else {
+                format!("{hostname} ({address})")
+            };
             match releases.get(id).unwrap_or(&ManagerRelease::Silent(Duration::ZERO)) {
                 ManagerRelease::Running { level, uptime, .. } if *level >= NEWEST_LEVEL => {
                     upgraded_voters += usize::from(*voter);
@@ -77,11 +83,11 @@ impl PendingRaise {
                     if *voter {
                         older_voter = Some(*id);
                     }
-                    holdouts.push(format!("{hostname} ({address}) runs keyhole {version}"));
+                    holdouts.push(format!("{name} runs keyhole {version}"));
                 }
                 ManagerRelease::Silent(silence) => {
                     shortest_silence = shortest_silence.min(*silence);
-                    holdouts.push(format!("{hostname} ({address}) is unreachable"));
+                    holdouts.push(format!("{name} is unreachable"));
                 }
             }
         }
@@ -136,7 +142,11 @@ impl PendingRaise {
     /// have a scope.
     pub fn refusal(&self) -> String {
         let (outlook, command) = self.outlook();
-        format!("this request needs cluster level {NEWEST_LEVEL}; {outlook}: {command}")
+        let detour = match self.preferred_leader() {
+            Some(_) => ", or a manager that is not upgraded yet",
+            None => "",
+        };
+        format!("this request needs cluster level {NEWEST_LEVEL}{detour}; {outlook}: {command}")
     }
 
     /// The line of `keyhole status`.
@@ -161,15 +171,15 @@ impl PendingRaise {
         match (self.remaining, self.is_below_floor) {
             (None, true) => (
                 format!(
-                    "{moves} once most voting managers are upgraded and no older one has answered \
-                     for a minute, but {holdouts}; upgrade or start each such manager, and see"
+                    "{moves} once no older manager has answered for a minute and the upgraded ones \
+                     are a majority, but {holdouts}; upgrade each such manager, start it, and see"
                 ),
                 list,
             ),
             (None, false) => (
                 format!(
                     "{moves} once all managers have been upgraded for an hour, but {holdouts}; \
-                     upgrade, start or remove each such manager, and see"
+                     upgrade, start, unlock or remove each such manager, and see"
                 ),
                 list,
             ),

@@ -101,6 +101,7 @@ fn a_requested_raise_keeps_the_way_back_and_never_turns_fallbacks_on() {
 #[test]
 fn only_below_the_floor_an_older_manager_should_lead() {
     assert_eq!(beside_upgraded(4, older()).preferred_leader(), Some(3));
+    assert!(beside_upgraded(4, older()).refusal().contains("or a manager that is not upgraded"));
     assert_eq!(beside_upgraded(4, ManagerRelease::Silent(SECOND)).preferred_leader(), None);
     assert_eq!(beside_upgraded(5, older()).preferred_leader(), None);
 }
