@@ -258,6 +258,23 @@ fn legacy_lines_are_redacted_for_scoped_viewers_and_report_gaps() {
 }
 
 #[test]
+fn a_raise_lists_the_services_that_it_gives_pause() {
+    for (level, is_listed) in [(4, true), (5, false)] {
+        let mut audited = AuditedState::at_level(level);
+        let label = (keyhole_domain::OnRotate::LABEL.to_owned(), "restart".to_owned());
+        let labels = keyhole_domain::Labels::new([label].into()).unwrap();
+        audited.apply(&envelope(Command::CreateService {
+            id: keyhole_domain::ServiceId::from_entropy([1; 16]),
+            name: "web".parse().unwrap(),
+            spec: ServiceRequest { labels, ..Default::default() },
+        }));
+        audited.apply(&envelope(Command::RaiseLevel { level: 7, members: [1].into() }));
+        let line = audited.lines.last().unwrap();
+        assert_eq!(line.contains("web") && line.contains("pause"), is_listed, "{line}");
+    }
+}
+
+#[test]
 fn a_persons_access_ends_with_their_last_session() {
     let mut audited = AuditedState::at_level(5);
     let mut apply = |hour: u64, command| {

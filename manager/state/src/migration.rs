@@ -15,6 +15,14 @@ use crate::{
 };
 
 impl State {
+    /// The services to which a raise to `level` gives the failure action `pause`.
+    pub fn services_paused_by_raise(&self, level: u32) -> Vec<&Service> {
+        if self.level >= min_level::FALLBACKS || level < min_level::MIGRATING_RAISE {
+            return Vec::new();
+        }
+        self.services.values().filter(|service| service.spec.on_rotate().is_some()).collect()
+    }
+
     /// Sets the level, and runs the steps of all levels up to it.
     pub(crate) fn migrate_to(&mut self, level: u32, at: Timestamp, effects: &mut CommandEffects) {
         let before = self.level;

@@ -4,7 +4,9 @@ use std::collections::BTreeSet;
 use std::fmt::Display;
 use std::time::{Duration, UNIX_EPOCH};
 
-use keyhole_domain::{Labels, NodeId, ReadPattern, SecretId, ServiceId, TaskId, UpdateConfig};
+use keyhole_domain::{
+    FailureAction, Labels, NodeId, ReadPattern, SecretId, ServiceId, TaskId, UpdateConfig,
+};
 use keyhole_state::{
     ClusterChange, Command, CommandEffects, GrantRequest, NewNode, NewTemplate, NodeChange,
     Outcome, RowKey, ServiceChange, ServiceRequest, State,
@@ -109,6 +111,14 @@ impl ChangeList {
                 self.add(None, text(terms.options().join(" ")))
             }
             Command::ChangeCluster(change) => self.add_cluster(change),
+            Command::RaiseLevel { level, .. } => {
+                for service in state.services_paused_by_raise(*level) {
+                    let before = service.spec.request();
+                    let mut paused = before.clone();
+                    paused.update.failure_action = Some(FailureAction::Pause);
+                    self.add_spec(state, service.name.as_str(), &before, &paused);
+                }
+            }
             Command::NoteLevel { node, level } => {
                 let from_level = state.nodes().get(node).map_or(0, |node| node.level);
                 let is_new =
