@@ -51,6 +51,7 @@ pub struct HttpError {
 pub struct HttpClient {
     client: Client<BoxCloneSyncService<Uri, Stream, BoxError>, Full<Bytes>>,
     proxies: Arc<ProxySettings>,
+    ignored_roots: Option<String>,
     max_response_bytes: usize,
 }
 
@@ -78,7 +79,7 @@ impl HttpClient {
         let provider = Arc::new(rustls::crypto::aws_lc_rs::default_provider());
         let tls = ClientConfig::builder_with_provider(provider)
             .with_safe_default_protocol_versions()?
-            .with_root_certificates(roots.0)
+            .with_root_certificates(roots.store)
             .with_no_client_auth();
         let tls = Arc::new(tls);
         let proxies = Arc::new(proxies);
@@ -89,7 +90,7 @@ impl HttpClient {
         let client = Client::builder(TokioExecutor::new())
             .pool_idle_timeout(MAX_IDLE_TIME)
             .build(BoxCloneSyncService::new(connector));
-        Ok(Self { client, proxies, max_response_bytes })
+        Ok(Self { client, proxies, ignored_roots: roots.ignored, max_response_bytes })
     }
 
     /// Reads the whole response.
@@ -99,9 +100,12 @@ impl HttpClient {
             Ok(Err(error)) => error,
             Err(_) => HttpError::new(&io::Error::other("the request timed out")),
         };
+        if let Some(reason) = &self.ignored_roots {
+            error.text = format!("{error}; {reason}");
+        }
         if self.proxies.proxy_for(request.uri()).is_some() {
             error.text = format!(
-                "through the proxy: {error}; to connect directly, add the server to NO_PROXY"
+                "through the proxy: {error}; to connect directly, add the server to NO_PROXY, without its port"
             );
         } else if let Some(warning) = &self.proxies.warning {
             error.text = format!("{error}; {warning}");

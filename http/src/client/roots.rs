@@ -19,12 +19,16 @@ const SYSTEM_BUNDLES: [&str; 4] = [
 ];
 
 #[derive(Debug)]
-pub struct Roots(pub(super) RootCertStore);
+pub struct Roots {
+    pub(super) store: RootCertStore,
+    /// Why a file was left out, which may explain an unknown issuer later.
+    pub(super) ignored: Option<String>,
+}
 
 impl Roots {
     /// For a server without TLS.
     pub fn none() -> Self {
-        Self(RootCertStore::empty())
+        Self { store: RootCertStore::empty(), ignored: None }
     }
 
     /// This machine's bundle and `SSL_CERT_FILE`. One of them is enough.
@@ -32,18 +36,22 @@ impl Roots {
         let bundle = SYSTEM_BUNDLES.into_iter().map(Path::new).find(|path| path.exists());
         let extra = std::env::var_os("SSL_CERT_FILE").filter(|path| !path.is_empty());
         let mut all = RootCertStore::empty();
-        let mut failure =
-            "this machine has no CA bundle; install ca-certificates, or set SSL_CERT_FILE".into();
+        let mut ignored = None;
         for path in bundle.into_iter().chain(extra.as_ref().map(Path::new)) {
             match Self::from_file(path) {
-                Ok(found) => all.extend(found.0.roots),
+                Ok(found) => all.extend(found.store.roots),
                 Err(error) => {
                     tracing::warn!(%error, "ignoring a file of trusted CAs");
-                    failure = error;
+                    ignored = Some(error.to_string());
                 }
             }
         }
-        if all.is_empty() { Err(failure) } else { Ok(Self(all)) }
+        if all.is_empty() {
+            let missing =
+                "this machine has no CA bundle; install ca-certificates, or set SSL_CERT_FILE";
+            return Err(ignored.as_deref().unwrap_or(missing).into());
+        }
+        Ok(Self { store: all, ignored })
     }
 
     pub fn from_file(path: &Path) -> Result<Self, BoxError> {
@@ -57,7 +65,7 @@ impl Roots {
                 Err(format!("cannot use {name}: {}", PemError::NotText).into())
             }
             (0, _) => Err(format!("{name} contains no PEM certificate").into()),
-            _ => Ok(Self(roots)),
+            _ => Ok(Self { store: roots, ignored: None }),
         }
     }
 
@@ -66,6 +74,6 @@ impl Roots {
         for certificate in certificates {
             roots.add(CertificateDer::from(certificate.as_ref()))?;
         }
-        Ok(Self(roots))
+        Ok(Self { store: roots, ignored: None })
     }
 }

@@ -551,6 +551,24 @@ fn a_file_in_utf16_is_refused_with_its_name() {
     assert_eq!(state(&cluster), before);
 }
 
+#[test]
+#[ignore = "needs root"]
+fn an_unusable_ca_file_proxy_or_passphrase_file_is_named() {
+    let cluster = cluster();
+    let file = cluster.test_env().dir().join("saved").display().to_string();
+    write_private(&file, b"\xff\xfea\0");
+    let mut import = cluster.command(["secret", "import", "--from", "vault", "path=secret/shop"]);
+    import.env("VAULT_ADDR", "https://127.0.0.1:1").env("VAULT_TOKEN", "t");
+    import.env("SSL_CERT_FILE", &file).env("HTTPS_PROXY", "socks5://127.0.0.1:1");
+    let said = keyhole_tests::run(import, b"").stderr;
+    assert!(said.contains("warning: HTTPS_PROXY is ignored"), "{said}");
+    assert!(said.contains(&file) && said.contains("not UTF-8 text"), "{said}");
+
+    let restore = ["cluster", "restore", "--check", "--from", "none", "--passphrase-file", &file];
+    let said = cluster.refused(restore);
+    assert!(said.contains(&file) && said.contains("not UTF-8 text"), "{said}");
+}
+
 /// Scripts may clear a variable by setting it to an empty text. If a variable has a wrong value,
 /// the error names the variable, and not an option that nobody typed.
 #[test]

@@ -10,6 +10,7 @@ use keyhole_client::options::global::GlobalOptions;
 use keyhole_client::options::labels::{self, Label};
 use keyhole_client::secrets::{AppliedSecret, SecretChange, apply, item_values, result_lines};
 use keyhole_domain::{SecretName, SectionName, decode_text};
+use keyhole_http::ProxySettings;
 use keyhole_launcher::env_file::{self, EnvDialect, EnvVariable, MAX_FILE_BYTES};
 use keyhole_proto::v1;
 use keyhole_rotator::config::StoreSection;
@@ -72,6 +73,11 @@ impl SecretImportArgs {
             ..Default::default()
         };
 
+        if self.from.as_deref() == Some("vault")
+            && let Some(warning) = ProxySettings::from_env().warning
+        {
+            console.warn(&warning);
+        }
         let mut walk = StoreWalk::default();
         let sources = SourcePaths::default().interactive();
         let read = match &self.env_file {

@@ -10,6 +10,7 @@ use keyhole_client::options::global::GlobalOptions;
 use keyhole_commands::cluster::lock::show_first_key;
 use keyhole_commands::cluster::passphrase::{prompt_passphrase, read_passphrase, read_secret};
 use keyhole_domain::decode_text;
+use keyhole_domain::passphrase::whole_text;
 use keyhole_manager::app;
 use keyhole_manager::seal::backup::BackupKey;
 use keyhole_manager::unlock::UnlockProgram;
@@ -69,7 +70,12 @@ impl ClusterRestoreArgs {
                     .map_err(|error| Failure::new(format!("{}, {error}", source.display())))?;
                 BackupKey::Identities(identities)
             }
-            (Some(source), None) => BackupKey::Passphrase(read_passphrase(console, source)?),
+            (Some(source), None) => {
+                let passphrase = read_passphrase(console, source)?;
+                whole_text(passphrase.as_slice())
+                    .map_err(|error| Failure::new(format!("{}: {error}", source.display())))?;
+                BackupKey::Passphrase(passphrase)
+            }
             (None, None) if !io::stdin().is_terminal() => {
                 return Err(Failure::usage(
                     "the backup is encrypted: use --identity-file FILE (an age private key) or \
