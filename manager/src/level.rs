@@ -6,7 +6,7 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use keyhole_domain::NEWEST_LEVEL;
 use keyhole_state::State;
-use keyhole_state::plan::level::{ManagerRelease, PendingRaise};
+use keyhole_state::raise::{ManagerRelease, PendingRaise};
 use tokio::time::Instant;
 
 use crate::authz::AuthorizedCaller;

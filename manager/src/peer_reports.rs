@@ -15,7 +15,7 @@ use keyhole_domain::{
 };
 use keyhole_proto::v1;
 use keyhole_proto::v1::peer_client::PeerClient;
-use keyhole_state::plan::level::ManagerRelease;
+use keyhole_state::raise::ManagerRelease;
 use prost::Message;
 use tokio::sync::{mpsc, watch};
 use tokio::task::JoinSet;

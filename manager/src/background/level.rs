@@ -6,7 +6,7 @@ use std::time::Duration;
 
 use keyhole_domain::NEWEST_LEVEL;
 use keyhole_state::State;
-use keyhole_state::plan::level::PendingRaise;
+use keyhole_state::raise::PendingRaise;
 use tokio::time::Instant;
 
 use crate::authz::{Authorized, OwnWork};

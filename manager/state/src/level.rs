@@ -2,7 +2,7 @@
 //!
 //! Managers are upgraded one at a time, and each applies every command. An older manager would drop
 //! unknown fields and apply its own rules to known commands, so every new field, command and rule
-//! belongs to a level and is used only from that level on. [`crate::plan::level`] decides when the
+//! belongs to a level and is used only from that level on. [`crate::raise`] decides when the
 //! level rises.
 //!
 //! Invariant: the level never decreases. It comes from the state, never from the binary, because a

@@ -37,6 +37,7 @@ mod origin;
 mod permit;
 pub mod plan;
 pub mod problems;
+pub mod raise;
 mod rejection;
 mod resolve;
 mod restore;

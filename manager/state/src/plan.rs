@@ -11,7 +11,6 @@ pub mod grant_edits;
 pub mod key_pairs;
 pub mod labels;
 pub mod leaks;
-pub mod level;
 pub mod pinned_pairs;
 pub mod results;
 pub mod rollback;

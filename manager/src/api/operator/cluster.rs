@@ -7,7 +7,7 @@ use keyhole_state::{ClusterChange, Command, Rejection, State, TokenRole, Unconst
 use tonic::Status;
 
 use super::cluster_info::describe;
-use super::{store_keys, to_status};
+use super::store_keys;
 use crate::authz::{Authorized, act};
 use crate::background::root_ca::ca_rotation_blocker;
 use crate::ca::{self, CaError, ImportedCa};
@@ -87,7 +87,8 @@ async fn raise_level(
     if level > current
         && let Some(pending) = poll_raise(manager, by).await
     {
-        manager.propose(by, pending.requested_command(level).map_err(to_status)?).await?;
+        let command = pending.requested_command(level).map_err(Status::failed_precondition)?;
+        manager.propose(by, command).await?;
     }
     Ok(None)
 }

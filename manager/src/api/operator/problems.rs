@@ -6,12 +6,12 @@ use crate::level::poll_raise;
 use keyhole_domain::{NodeId, PREVIOUS_LEVEL, SecretId, Timestamp, ValueKey, Version};
 use keyhole_evidence::{HolderCheck, revoked_secrets};
 use keyhole_proto::v1;
-use keyhole_state::plan::level::PendingRaise;
 use keyhole_state::problems::{
     ClusterFacts, EXPIRY_WARNING_NANOS, Expiry, ManagerFacts, NodePollResult, OldVersionUse,
     Outage, Problem, ProblemFacts, ProblemKind, RefusedStart, RotatorFacts, SectionFacts,
     TaskWithoutFiles, UnknownVersionUse, problems,
 };
+use keyhole_state::raise::PendingRaise;
 use keyhole_state::{Scope, ScopedState, Secret, State};
 use keyhole_wire::quorum::is_writable;
 use tonic::Status;

@@ -6,7 +6,6 @@ use super::{
     ClusterFacts, Collector, DAY_NANOS, HOUR_NANOS, ManagerFacts, Outage, Problem, ProblemKind,
     SECOND_NANOS, Symptom, expiry_warning_nanos, short_duration,
 };
-use crate::plan::level::PendingRaise;
 use crate::{Cluster, ForcedRemoval, Operator, Role, ShredProgress};
 
 /// How early the root CA is listed. All machines need new certificates after its replacement.
@@ -37,8 +36,13 @@ impl Collector<'_> {
             return;
         }
         let Some(cluster) = self.visible.state.cluster() else { return };
-        self.problems.extend(facts.raise.as_ref().map(PendingRaise::problem));
-        if self.visible.state.is_below_floor() {
+        let is_below_floor = self.visible.state.is_below_floor();
+        if let Some(raise) = &facts.raise {
+            let kind = if is_below_floor { ProblemKind::Cluster } else { ProblemKind::Upgrade };
+            let (text, command) = raise.status_line();
+            self.add(Problem::new(kind, "", text, command));
+        }
+        if is_below_floor {
             return;
         }
         self.check_store_keys(facts);

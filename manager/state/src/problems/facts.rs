@@ -9,7 +9,7 @@ use keyhole_domain::{
 };
 
 use super::{FallbackOutlook, Problem};
-use crate::plan::level::PendingRaise;
+use crate::raise::PendingRaise;
 
 /// Everything gathered for one problem list.
 #[derive(Debug, Clone, Default)]

@@ -40,7 +40,7 @@ fn raise_to(level: u32) -> Command {
 #[track_caller]
 fn assert_waits(pending: &PendingRaise, words: &str) {
     assert_eq!(pending.due_command(), None);
-    for text in [pending.refusal(), pending.problem().text] {
+    for text in [pending.refusal(), pending.status_line().0] {
         assert!(text.contains(words), "{text}");
     }
 }
@@ -51,7 +51,6 @@ fn from_the_floor_up_the_raise_comes_an_hour_after_the_last_upgrade() {
         assert_waits(&beside_upgraded(level, upgraded(SECOND)), "to 7 in 60 min");
         let almost = beside_upgraded(level, upgraded(DOWNGRADE_PERIOD - SECOND));
         assert_waits(&almost, "to 7 in 1 min");
-        assert_eq!(almost.problem().exit_code(), 0);
         assert_eq!(almost.requested_command(7), Ok(raise_to(7)));
         let due = beside_upgraded(level, upgraded(DOWNGRADE_PERIOD));
         assert_eq!(due.due_command(), Some(raise_to(7)));
@@ -68,7 +67,7 @@ fn from_the_floor_up_the_raise_waits_for_every_manager() {
         ] {
             let pending = beside_upgraded(level, third);
             assert_waits(&pending, words);
-            assert!(pending.requested_command(7).unwrap_err().to_string().contains(words));
+            assert!(pending.requested_command(7).unwrap_err().contains(words));
         }
     }
 }
@@ -83,7 +82,6 @@ fn below_the_floor_the_raise_waits_only_until_older_managers_have_been_silent_fo
         let pending = beside_upgraded(4, third);
         assert_waits(&pending, words);
         assert!(pending.requested_command(7).is_err());
-        assert_eq!(pending.problem().exit_code(), 1);
     }
     let silent = || ManagerRelease::Silent(SILENCE_TIMEOUT);
     assert_eq!(beside_upgraded(4, silent()).due_command(), Some(raise_to(7)));

@@ -14,8 +14,6 @@ use std::time::Duration;
 
 use keyhole_domain::{NEWEST_LEVEL, PREVIOUS_RELEASE};
 
-use super::PlanError;
-use crate::problems::{Problem, ProblemKind};
 use crate::{Command, Member, State};
 
 /// How long the previous release can be installed again after the last manager's upgrade.
@@ -123,12 +121,11 @@ impl PendingRaise {
         is_due.then(|| self.command(NEWEST_LEVEL))
     }
 
-    /// The command of `cluster update --level`, for a level above the current one.
-    pub fn requested_command(&self, level: u32) -> Result<Command, PlanError> {
+    /// The command of `cluster update --level`, for a level above the current one, or why it is refused.
+    pub fn requested_command(&self, level: u32) -> Result<Command, String> {
         if !self.holdouts.is_empty() && self.remaining != Some(Duration::ZERO) {
             let (outlook, command) = self.outlook();
-            let message = format!("cannot raise the cluster level yet: {outlook}: {command}");
-            return Err(PlanError::FailedPrecondition(message));
+            return Err(format!("cannot raise the cluster level yet: {outlook}: {command}"));
         }
         // Only the raise to the newest level keeps old services from falling back.
         Ok(self.command(if self.is_below_floor { NEWEST_LEVEL } else { level }))
@@ -149,17 +146,16 @@ impl PendingRaise {
         format!("this request needs cluster level {NEWEST_LEVEL}{detour}; {outlook}: {command}")
     }
 
-    /// The line of `keyhole status`.
-    pub fn problem(&self) -> Problem {
+    /// The text and the command of its line in `keyhole status`.
+    pub(crate) fn status_line(&self) -> (String, String) {
         let (mut text, command) = self.outlook();
-        if !self.is_below_floor {
-            return Problem::new(ProblemKind::Upgrade, "", text, command);
+        if self.is_below_floor {
+            text.insert_str(0, "upgraded managers serve no nodes and accept no changes yet; ");
         }
-        text.insert_str(0, "upgraded managers serve no nodes and accept no changes yet; ");
         if let Some(placement) = &self.placement {
             text.insert_str(0, &format!("the next level changes {placement}, and "));
         }
-        Problem::new(ProblemKind::Cluster, "", text, command)
+        (text, command)
     }
 
     /// When the raise comes or who holds it up, and the command that the text leads to.
