@@ -4,7 +4,7 @@
 //!
 //! - Output is compared byte for byte, including ids, timestamps, Raft indexes, tokens and keys. A
 //!   real manager uses random numbers and the system clock.
-//! - It lacks calls, such as `ListProblems`, as a manager of another release may.
+//! - It does not have some calls, such as `ListProblems`, like a manager of another release.
 //! - It freezes transient states and faults: a lagging learner, an unfinished shred, and delivery
 //!   and backup streams that break off.
 //! - It reports connected nodes with tasks and readers. Real nodes need root for FUSE and cgroups.
