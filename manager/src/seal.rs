@@ -26,7 +26,9 @@ pub(crate) use keyring::{KeyHolderProof, Keyring};
 pub(crate) use member_key::{KeyPurpose, MemberKey, MemberKeyError, seal_key_for_members};
 pub(crate) use node_stream::{EntitledValues, NodeSealer};
 pub use node_stream::{stream_aad, stream_info};
-pub(crate) use opaque::{OpaqueTemplate, OpaqueValue, RenderedValue};
+pub(crate) use opaque::{OpaqueTemplate, OpaqueValue, RenderedValue, TemplateText, WrittenValue};
 pub(crate) use token::VerifiedToken;
 pub use value::is_authentic;
-pub(crate) use value_key::{SealingKey, first_value_key, next_value_key};
+pub(crate) use value_key::{
+    OpeningKey, SealedWrittenValue, SealingKey, first_value_key, next_value_key,
+};

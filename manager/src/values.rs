@@ -5,14 +5,17 @@ use std::fmt::Display;
 use keyhole_domain::{SecretId, Timestamp, ValueKey, ValueLenError, Version, check_value_len};
 use keyhole_proto::v1;
 use keyhole_state::SealedValue;
-use keyhole_wire::seal::InputPurpose;
+use keyhole_wire::seal::{InputPurpose, SealError};
 use tokio::runtime::{Handle, RuntimeFlavor};
 use tokio::task::block_in_place;
 use tonic::Status;
 
 use crate::authz::{AuthorizedCaller, AuthorizedOperator};
 use crate::manager::Manager;
-use crate::seal::{InputOpener, OpaqueValue, SealingKey, input_info};
+use crate::seal::{
+    InputOpener, OpaqueValue, OpeningKey, SealedWrittenValue, SealingKey, TemplateText,
+    WrittenValue, input_info,
+};
 use crate::status::{internal, invalid};
 
 type Reply<T> = Result<T, Status>;
@@ -42,15 +45,39 @@ pub(crate) fn open_sent(
     input: Option<&v1::SealedInput>,
     empty: EmptyValue,
 ) -> Reply<OpaqueValue> {
+    let opened = open_input(name, input, |input| opener.open_value(operation, name, input))?;
+    check_len(name, opened.len(), empty)?;
+    Ok(opened)
+}
+
+/// Like [`open_sent`], for the text of a template.
+pub(crate) fn open_sent_template(
+    opener: &mut InputOpener<'_>,
+    name: &str,
+    input: Option<&v1::SealedInput>,
+) -> Reply<TemplateText> {
+    let text = open_input(name, input, |input| opener.open_template(name, input))?;
+    check_len(name, text.len(), EmptyValue::Refused)?;
+    Ok(text)
+}
+
+fn open_input<T>(
+    name: &str,
+    input: Option<&v1::SealedInput>,
+    open: impl FnOnce(&v1::SealedInput) -> Result<T, SealError>,
+) -> Reply<T> {
     let input = input.ok_or_else(|| invalid(format!("secret {name}: no value was sent")))?;
-    let opened = opener.open_value(operation, name, input).map_err(|error| {
+    open(input).map_err(|error| {
         Status::failed_precondition(format!(
             "cannot decrypt the value sent for secret {name} ({error}); if the manager has just \
              restarted, run the command again"
         ))
-    })?;
-    match (check_value_len(opened.len() as u64), empty) {
-        (Ok(()), _) | (Err(ValueLenError::Empty), EmptyValue::Allowed) => Ok(opened),
+    })
+}
+
+fn check_len(name: &str, len: usize, empty: EmptyValue) -> Reply<()> {
+    match (check_value_len(len as u64), empty) {
+        (Ok(()), _) | (Err(ValueLenError::Empty), EmptyValue::Allowed) => Ok(()),
         (Err(error), _) => Err(invalid(format!("secret {name}: {error}"))),
     }
 }
@@ -106,11 +133,46 @@ pub(crate) fn open_stored(
     value_key: ValueKey,
     sealed: &SealedValue,
 ) -> Reply<OpaqueValue> {
-    let internal_error = |error: &dyn Display| internal("cannot decrypt a stored value", error);
-    let key = manager.view_cluster(by, |_, cluster| {
-        manager.keyring.opening_key(cluster, sealed).map_err(|error| internal_error(&error))
-    })?;
-    key.open(value_key, sealed).map_err(|error| internal_error(&error))
+    opening_key(manager, by, sealed)?.open(value_key, sealed).map_err(undecryptable)
+}
+
+/// Opens the stored text of the template `secret`.
+pub(crate) fn open_template(
+    manager: &Manager,
+    by: &AuthorizedCaller,
+    secret: SecretId,
+    sealed: &SealedValue,
+) -> Reply<TemplateText> {
+    opening_key(manager, by, sealed)?.open_template(secret, sealed).map_err(undecryptable)
+}
+
+/// A stored value. `None` if the version is gone, or is a template's result.
+pub(crate) fn written_value(
+    manager: &Manager,
+    by: &AuthorizedCaller,
+    key: ValueKey,
+) -> Reply<Option<WrittenValue>> {
+    let Some(stored) = manager.view(by, |state| SealedWrittenValue::find(state, key)) else {
+        return Ok(None);
+    };
+    opening_key(manager, by, stored.sealed())?
+        .open_written(&stored)
+        .map(Some)
+        .map_err(undecryptable)
+}
+
+fn opening_key(
+    manager: &Manager,
+    by: &AuthorizedCaller,
+    sealed: &SealedValue,
+) -> Reply<OpeningKey> {
+    manager.view_cluster(by, |_, cluster| {
+        manager.keyring.opening_key(cluster, sealed).map_err(undecryptable)
+    })
+}
+
+fn undecryptable(error: impl Display) -> Status {
+    internal("cannot decrypt a stored value", error)
 }
 
 /// Whether a stored version equals `value`. A pruned version equals nothing.

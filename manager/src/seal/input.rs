@@ -9,7 +9,7 @@ use keyhole_wire::seal::{
     Aad, InputPurpose, Protocol, ReceiverKeyPair, SealError, SealInfo, StreamOpener,
 };
 
-use super::OpaqueValue;
+use super::{OpaqueValue, TemplateText};
 
 /// The CLI's name in the HPKE info of the values that it sends.
 const OPERATOR: &str = "operator";
@@ -60,6 +60,15 @@ impl InputOpener<'_> {
         sealed: &v1::SealedInput,
     ) -> Result<OpaqueValue, SealError> {
         self.open(&purpose.aad(name), sealed).map(OpaqueValue)
+    }
+
+    /// Opens the next value of a request that applies templates.
+    pub(crate) fn open_template(
+        &mut self,
+        name: &str,
+        sealed: &v1::SealedInput,
+    ) -> Result<TemplateText, SealError> {
+        self.open(&InputPurpose::Apply.aad(name), sealed).map(TemplateText)
     }
 
     pub(crate) fn open_unlock_key(

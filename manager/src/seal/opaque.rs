@@ -1,9 +1,9 @@
 //! All that the rest of a manager can do with a decrypted value.
 //!
-//! Invariant: no method returns a part of the value, except the public data of a certificate, and the
-//! names of secrets, fields and variables.
+//! Invariant: no method returns a part of a template's result, since a writer can put any secret
+//! anywhere in it. Only a [`WrittenValue`] and a [`TemplateText`] reveal names.
 
-use keyhole_domain::{ParsedTemplate, Placeholder, SecretName, TemplateError};
+use keyhole_domain::{ParsedTemplate, Placeholder, SecretName, TemplateError, Timestamp};
 use keyhole_render::variables::describe_lost;
 use keyhole_render::{TemplateRenderError, is_one_terminated_line, render_template};
 use keyhole_secmem::{LockError, SecretBytes};
@@ -14,21 +14,12 @@ use super::certificates::{Certificate, certificates, inspect};
 /// The last line of one PEM block, joined to the first line of the next.
 const JOINED_PEM_BLOCKS: &[u8] = b"----------BEGIN ";
 
-/// A value or a template's text in locked memory, which only this module's parent can read. Two of them
-/// are compared in constant time.
+/// A version in locked memory, which only this module's parent can read. It may be a template's result.
+/// Two of them are compared in constant time.
 #[derive(PartialEq, Eq)]
 pub(crate) struct OpaqueValue(pub(super) SecretBytes);
 
 impl OpaqueValue {
-    /// For the text of a template that the manager writes itself.
-    pub(crate) fn from_text(text: &str) -> Result<Self, LockError> {
-        SecretBytes::concat(&[text.as_bytes()]).map(Self)
-    }
-
-    pub(crate) fn try_clone(&self) -> Result<Self, LockError> {
-        SecretBytes::concat(&[self.0.as_slice()]).map(Self)
-    }
-
     pub(crate) fn len(&self) -> usize {
         self.0.len()
     }
@@ -42,14 +33,10 @@ impl OpaqueValue {
         inspect(self.0.as_slice())
     }
 
-    /// Do not show the names in a template's result: it could have another secret's value there.
-    pub(crate) fn certificates(&self) -> Vec<Certificate> {
-        certificates(self.0.as_slice())
-    }
-
-    /// If both are `.env` files, lists the variables that `after` no longer has.
-    pub(crate) fn lost_variables(&self, after: &Self) -> Option<String> {
-        describe_lost(self.0.as_slice(), after.0.as_slice())
+    /// When the certificate that expires `at` became valid.
+    pub(crate) fn valid_since(&self, at: Timestamp) -> Option<Timestamp> {
+        let chain = certificates(self.0.as_slice());
+        chain.iter().find(|certificate| certificate.not_after == at).map(|found| found.not_before)
     }
 
     pub(crate) fn is_one_terminated_line(&self) -> bool {
@@ -59,8 +46,37 @@ impl OpaqueValue {
     pub(crate) fn joins_pem_blocks(&self) -> bool {
         self.0.as_slice().windows(JOINED_PEM_BLOCKS.len()).any(|piece| piece == JOINED_PEM_BLOCKS)
     }
+}
 
-    pub(crate) fn as_template(&self) -> Result<OpaqueTemplate<'_>, TemplateError> {
+/// A value that is known not to be a template's result.
+pub(crate) struct WrittenValue(pub(super) SecretBytes);
+
+impl WrittenValue {
+    pub(crate) fn certificates(&self) -> Vec<Certificate> {
+        certificates(self.0.as_slice())
+    }
+
+    /// If both are `.env` files, lists the variables that `after` no longer has.
+    pub(crate) fn lost_variables(&self, after: &OpaqueValue) -> Option<String> {
+        describe_lost(self.0.as_slice(), after.0.as_slice())
+    }
+}
+
+/// The text of a template. Two of them are compared in constant time.
+#[derive(PartialEq, Eq)]
+pub(crate) struct TemplateText(pub(super) SecretBytes);
+
+impl TemplateText {
+    /// For a template that the manager writes itself.
+    pub(crate) fn new(text: &str) -> Result<Self, LockError> {
+        SecretBytes::concat(&[text.as_bytes()]).map(Self)
+    }
+
+    pub(crate) fn len(&self) -> usize {
+        self.0.len()
+    }
+
+    pub(crate) fn parse(&self) -> Result<OpaqueTemplate<'_>, TemplateError> {
         ParsedTemplate::parse(self.0.as_slice()).map(OpaqueTemplate)
     }
 }

@@ -4,13 +4,16 @@
 
 use std::sync::Arc;
 
-use keyhole_domain::{ClusterId, Timestamp, ValueKey};
-use keyhole_secmem::{Key32, LockError};
+use keyhole_domain::{ClusterId, SecretId, Timestamp, ValueKey, Version};
+use keyhole_secmem::{Key32, LockError, SecretBytes};
 use keyhole_state::{Cluster, Member, NewKey, SealedValue, State, TokenRole};
 
 use super::token::new_token;
 use super::value::{ValueError, open_value, seal_value};
-use super::{KeyPurpose, Keyring, KeyringError, OpaqueValue, seal_key_for_members};
+use super::{
+    KeyPurpose, Keyring, KeyringError, OpaqueValue, TemplateText, WrittenValue,
+    seal_key_for_members,
+};
 
 /// The key of a stored value. It is a type of its own, so that the decryption needs no lock on the state.
 pub(crate) struct OpeningKey {
@@ -25,6 +28,44 @@ impl OpeningKey {
         sealed: &SealedValue,
     ) -> Result<OpaqueValue, ValueError> {
         open_value(&self.key, &self.cluster, id, sealed).map(OpaqueValue)
+    }
+
+    /// Fails for a result, whose version is part of what the cipher authenticates.
+    pub(crate) fn open_template(
+        &self,
+        secret: SecretId,
+        sealed: &SealedValue,
+    ) -> Result<TemplateText, ValueError> {
+        let id = ValueKey { secret, version: Version::TEMPLATE };
+        open_value(&self.key, &self.cluster, id, sealed).map(TemplateText)
+    }
+
+    pub(crate) fn open_written(
+        &self,
+        value: &SealedWrittenValue,
+    ) -> Result<WrittenValue, ValueError> {
+        open_value(&self.key, &self.cluster, value.id, &value.sealed).map(WrittenValue)
+    }
+}
+
+/// A stored version of a secret that is not a template.
+pub(crate) struct SealedWrittenValue {
+    id: ValueKey,
+    sealed: SealedValue,
+}
+
+impl SealedWrittenValue {
+    /// `None` if the version is gone, or is a template's result.
+    pub(crate) fn find(state: &State, id: ValueKey) -> Option<Self> {
+        let stored = state.secrets().get(&id.secret)?.versions.get(id.version)?;
+        state
+            .template(id.secret)
+            .is_none()
+            .then(|| Self { id, sealed: SealedValue::clone(&stored.value) })
+    }
+
+    pub(crate) fn sealed(&self) -> &SealedValue {
+        &self.sealed
     }
 }
 
@@ -62,6 +103,15 @@ impl SealingKey {
         expires_at: Option<Timestamp>,
     ) -> Result<SealedValue, ValueError> {
         seal_value(&self.key, self.epoch, &self.cluster, id, value.0, expires_at)
+    }
+
+    pub(crate) fn seal_template(
+        &self,
+        secret: SecretId,
+        text: &TemplateText,
+    ) -> Result<SealedValue, ValueError> {
+        let id = ValueKey { secret, version: Version::TEMPLATE };
+        self.seal(id, OpaqueValue(SecretBytes::concat(&[text.0.as_slice()])?), None)
     }
 
     /// Seals this key for its `holders`. The join tokens depend on it and on the `root` CA, so they are new too.

@@ -28,7 +28,7 @@ use crate::labels;
 use crate::manager::Manager;
 use crate::seal::OpaqueValue;
 use crate::status::{invalid, rejected};
-use crate::values::{EmptyValue, input_opener, is_stored_as, open_sent, stored_value};
+use crate::values::{EmptyValue, input_opener, is_stored_as, open_sent, written_value};
 
 type By = Authorized<act::ApplySecrets>;
 type Item = v1::rotate_secrets_request::Item;
@@ -237,7 +237,11 @@ impl ApplyRun<'_> {
         if !self.request.lists_lost_variables {
             return Ok(None);
         }
-        let before = stored_value(self.manager, self.by, secret.id, secret.current)?;
+        let before = written_value(
+            self.manager,
+            self.by,
+            ValueKey { secret: secret.id, version: secret.current },
+        )?;
         let lost = before.and_then(|before| before.lost_variables(value));
         Ok(lost.map(|lost| format!("replacing {} removes these variables: {lost}", secret.name)))
     }

@@ -26,11 +26,8 @@ pub(super) fn add_details(
         return;
     }
     let Ok(Some(value)) = stored_value(manager, by, secret, version) else { return };
-    let chain = value.certificates();
-    let Some(expiring) = chain.iter().find(|certificate| certificate.not_after == expiry.at) else {
-        return;
-    };
-    expiry.warning_nanos = expiry_warning_nanos(expiry.at.0.saturating_sub(expiring.not_before.0));
+    let Some(since) = value.valid_since(expiry.at) else { return };
+    expiry.warning_nanos = expiry_warning_nanos(expiry.at.0.saturating_sub(since.0));
     if !is_current || expiry.at.0.saturating_sub(now.0) > expiry.warning_nanos {
         return;
     }

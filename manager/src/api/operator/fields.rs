@@ -10,7 +10,7 @@ use super::templates::new_template;
 use super::write::{NewVersions, WriteOptions, WritePlan, Written, write};
 use crate::authz::AuthorizedOperator;
 use crate::manager::{Manager, entropy};
-use crate::seal::OpaqueValue;
+use crate::seal::TemplateText;
 use crate::status::{internal, invalid, rejected};
 
 type Reply<T> = Result<T, Status>;
@@ -118,8 +118,7 @@ pub(super) fn plan_field(
     if let Some(existing) = existing {
         return Ok(FieldPlan::Exists(existing));
     }
-    let text =
-        OpaqueValue::from_text(&text).map_err(|e| internal("cannot render a template", e))?;
+    let text = TemplateText::new(&text).map_err(|e| internal("cannot render a template", e))?;
     let (template, warnings) =
         new_template(manager, by, name, None, Vec::from_iter(input), &text, Some(key.to_owned()))?;
     Ok(FieldPlan::New { template: Box::new(template), warnings })

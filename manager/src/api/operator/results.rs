@@ -5,7 +5,7 @@
 
 use std::fmt::Display;
 
-use keyhole_domain::{MAX_RESULTS_BYTES, Placeholder, SecretId, ValueKey, Version};
+use keyhole_domain::{MAX_RESULTS_BYTES, Placeholder, SecretId, ValueKey};
 use keyhole_proto::v1;
 use keyhole_render::TemplateRenderError;
 use keyhole_state::plan::results::{
@@ -20,7 +20,9 @@ use crate::authz::AuthorizedOperator;
 use crate::manager::Manager;
 use crate::seal::{OpaqueTemplate, OpaqueValue, RenderedValue, SealingKey};
 use crate::status::{internal, rejected};
-use crate::values::{EmptyValue, open_stored, run_blocking, seal_for_log, sealing_key};
+use crate::values::{
+    EmptyValue, open_stored, open_template, run_blocking, seal_for_log, sealing_key,
+};
 
 /// Why a result was not rendered.
 #[derive(Debug)]
@@ -175,14 +177,9 @@ fn render_all(
     let mut report = WriteReport::default();
     let mut size = 0;
     for StoredTemplate { pending, text, current } in pending {
-        let text = open_stored(
-            manager,
-            by,
-            ValueKey { version: Version::TEMPLATE, ..pending.key },
-            &text,
-        )?;
+        let text = open_template(manager, by, pending.key.secret, &text)?;
         let template =
-            text.as_template().map_err(|error| internal("cannot read a stored template", error))?;
+            text.parse().map_err(|error| internal("cannot read a stored template", error))?;
         let (value, warnings) = render_one(&pending, manager, by, &template, budget)?;
         let current = open_stored(manager, by, current.key, &current.value)?;
         if value.is_empty() && !current.is_empty() && empty == EmptyValue::Refused {

@@ -28,7 +28,7 @@ use crate::labels;
 use crate::manager::{CommandRefusal, LIST_PAGE_SIZE, MAX_PROPOSE_ATTEMPTS, Manager};
 use crate::rollouts::sanitize;
 use crate::status::{invalid, rejected};
-use crate::values::{EmptyValue, input_opener, open_sent, stored_value};
+use crate::values::{EmptyValue, input_opener, open_sent, written_value};
 
 /// A grant is often removed just before its secret, so connected nodes get this long to confirm that.
 const CONFIRMATION_TIMEOUT: Duration = Duration::from_secs(1);
@@ -303,10 +303,8 @@ pub(super) async fn inspect(
         let key = ValueKey { secret: secret.id, version: secret.current };
         Ok::<_, Status>((info(scoped, secret), key, secret.expiry(secret.current)))
     })?;
-    // A template could put another secret's value where a certificate has its subject.
     if expiry.is_some()
-        && !info.is_result
-        && let Ok(Some(value)) = stored_value(manager, by, key.secret, key.version)
+        && let Ok(Some(value)) = written_value(manager, by, key)
     {
         info.certificate =
             value.certificates().first().map(|first| v1::secret_info::CertificateNames {

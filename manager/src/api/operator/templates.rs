@@ -10,7 +10,6 @@ use keyhole_proto::v1;
 use keyhole_state::plan::labels::edit_labels;
 use keyhole_state::plan::results::{PendingResult, TemplateInput};
 use keyhole_state::{Command, LookupIntent, NewTemplate, ScopedState, Secret, Template};
-use keyhole_wire::seal::InputPurpose;
 use tonic::Status;
 
 use super::replies::applied_items;
@@ -19,11 +18,9 @@ use super::{results, to_status};
 use crate::authz::{Authorized, AuthorizedOperator, act};
 use crate::codec::revision_out;
 use crate::manager::{Manager, entropy};
-use crate::seal::{OpaqueTemplate, OpaqueValue};
+use crate::seal::{OpaqueTemplate, TemplateText};
 use crate::status::{internal, invalid};
-use crate::values::{
-    EmptyValue, input_opener, open_sent, open_stored, run_blocking, seal_for_log, sealing_key,
-};
+use crate::values::{input_opener, open_sent_template, open_template, run_blocking, sealing_key};
 
 /// The log index that a command expects of a secret that does not exist yet.
 const NEW_SECRET_INDEX: u64 = 0;
@@ -49,9 +46,7 @@ pub(super) async fn apply(
         let opener = &mut input_opener(manager, by);
         let mut independent = Vec::new();
         for (item, reply) in request.items.iter().zip(&mut replies) {
-            let sent = item.value.as_ref();
-            let text =
-                open_sent(opener, InputPurpose::Apply, &item.secret, sent, EmptyValue::Refused)?;
+            let text = open_sent_template(opener, &item.secret, item.value.as_ref())?;
             if reply.secret.as_ref().is_some_and(|secret| done.contains(secret.id.as_str())) {
                 continue;
             }
@@ -73,11 +68,10 @@ fn plan_template(
     by: &Authorized<act::ApplySecrets>,
     request: &v1::ApplySecretsRequest,
     name: &str,
-    text: OpaqueValue,
+    text: TemplateText,
     versions: &mut NewVersions<'_>,
 ) -> Reply<(AppliedItem, Option<Command>)> {
-    let template =
-        text.as_template().map_err(|error| invalid(format!("template {name}, {error}")))?;
+    let template = text.parse().map_err(|error| invalid(format!("template {name}, {error}")))?;
     let (existing, stored, inputs, incarnation) = manager.read_scoped(by, |scoped| {
         let existing = scoped.find_secret(name, LookupIntent::Grant).ok().cloned();
         let stored = existing.as_ref().and_then(|secret| scoped.state.template(secret.id)).cloned();
@@ -152,11 +146,10 @@ fn is_unchanged(
     by: &Authorized<act::ApplySecrets>,
     stored: &Template,
     inputs: &[TemplateInput],
-    text: &OpaqueValue,
+    text: &TemplateText,
 ) -> Reply<bool> {
     let has_same_inputs = stored.inputs.iter().eq(inputs.iter().map(|input| &input.key.secret));
-    let key = ValueKey { secret: stored.secret, version: Version::TEMPLATE };
-    Ok(has_same_inputs && open_stored(manager, by, key, &stored.text)? == *text)
+    Ok(has_same_inputs && open_template(manager, by, stored.secret, &stored.text)? == *text)
 }
 
 fn changed(id: SecretId, name: &SecretName, version: Version) -> v1::SecretChanged {
@@ -175,15 +168,14 @@ pub(super) fn new_template(
     name: SecretName,
     existing: Option<&Secret>,
     inputs: Vec<TemplateInput>,
-    text: &OpaqueValue,
+    text: &TemplateText,
     field: Option<String>,
 ) -> Reply<(NewTemplate, Vec<String>)> {
     let value_key = match existing {
         Some(secret) => ValueKey { secret: secret.id, version: secret.last.next() },
         None => ValueKey { secret: SecretId::from_entropy(entropy()?), version: Version::FIRST },
     };
-    let template =
-        text.as_template().map_err(|error| invalid(format!("template {name}, {error}")))?;
+    let template = text.parse().map_err(|error| invalid(format!("template {name}, {error}")))?;
 
     let key = sealing_key(manager, by)?;
     let pending = PendingResult { key: value_key, name: Some(name.to_string()), inputs, field };
@@ -200,9 +192,9 @@ pub(super) fn new_template(
         ));
     }
 
-    let copy = text.try_clone().map_err(|error| internal("cannot render a template", error))?;
-    let text =
-        seal_for_log(&key, ValueKey { version: Version::TEMPLATE, ..value_key }, copy, None)?;
+    let text = key
+        .seal_template(value_key.secret, text)
+        .map_err(|error| internal("cannot encrypt the template", error))?;
     let inputs = pending.inputs.iter().map(|input| input.key).collect();
     let expected = existing.map_or(NEW_SECRET_INDEX, |secret| secret.index);
     Ok((

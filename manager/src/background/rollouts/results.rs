@@ -9,7 +9,7 @@ use crate::authz::{Authorized, OwnWork};
 use crate::manager::Manager;
 use crate::seal::OpaqueValue;
 use crate::status::internal;
-use crate::values::{open_stored, run_blocking, seal_for_log, sealing_key, stored_value};
+use crate::values::{open_template, run_blocking, seal_for_log, sealing_key, stored_value};
 
 struct DueResult {
     service: ServiceId,
@@ -76,10 +76,9 @@ impl DueResult {
         let removed = || Status::aborted("a template or its input has just been removed");
         let text =
             manager.view(by, |state| Some(state.template(self.current.secret)?.text.clone()));
-        let key = ValueKey { version: Version::TEMPLATE, ..self.current };
-        let text = open_stored(manager, by, key, &*text.ok_or_else(removed)?)?;
+        let text = open_template(manager, by, self.current.secret, &*text.ok_or_else(removed)?)?;
         let template =
-            text.as_template().map_err(|error| internal("cannot read a stored template", error))?;
+            text.parse().map_err(|error| internal("cannot read a stored template", error))?;
         let open = |number: usize| {
             let input = self.inputs.get(number).ok_or_else(removed)?;
             stored_value(manager, by, input.secret, input.version)?.ok_or_else(removed)
