@@ -6,6 +6,7 @@
 //! addresses of managers are written to a separate file, so they do not change the file with the
 //! private key.
 
+mod job_choice;
 mod local_node;
 mod logins;
 
@@ -101,15 +102,19 @@ impl ContextStore {
         };
         // On a manager's machine, timers have always used its socket, whatever the current context is.
         let has_home = std::env::var_os("HOME").is_some_and(|home| !home.is_empty());
-        let is_named = global.context.is_some() || contexts.is_shared || contexts.job()?.is_some();
+        let is_named = global.context.is_some()
+            || contexts.is_shared
+            || contexts.job()?.is_some()
+            || contexts.job_choice()?.is_some();
         if !has_home && !is_named && has_manager() {
-            return Ok(None);
+            return contexts.check_job_choice(DEFAULT).map(|()| None);
         }
         let name = match contexts.selected_name() {
             // A service's user may not be able to read its home directory.
             Err(_) if !has_home && !is_named => return Ok(None),
             name => name?,
         };
+        contexts.check_job_choice(&name)?;
         if name == DEFAULT {
             return Ok(None);
         }
@@ -141,6 +146,11 @@ impl ContextStore {
     /// The name of the current context, which `context use` has set.
     pub fn current(&self) -> Result<String, Failure> {
         let job = self.job()?;
+        if job.is_none()
+            && let Some(name) = self.job_choice()?
+        {
+            return Ok(name);
+        }
         match fs::read_to_string(job.unwrap_or(&self.dir).join(CURRENT_FILE)) {
             Ok(name) => Ok(name.trim().to_owned()),
             Err(error) if error.kind() == io::ErrorKind::NotFound => match job {
@@ -173,6 +183,8 @@ impl ContextStore {
             if !self.is_shared {
                 return Ok(());
             }
+        } else if self.choose_for_job(name)? {
+            return Ok(());
         }
         if name != DEFAULT {
             return write_current(&self.dir, name);

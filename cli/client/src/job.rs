@@ -18,6 +18,7 @@ const PLATFORMS: [(&[&str], &[&str]); 4] = [
 /// it for each job.
 const JOB_TEMP: &str = "RUNNER_TEMP";
 const JOBS_DIR: &str = ".jobs";
+const CHOICES_DIR: &str = ".choices";
 /// A job's directory must outlast its login, or later commands would use other credentials.
 const MAX_JOB_TIME: Duration = Duration::from_hours(32 * 24);
 
@@ -45,8 +46,18 @@ pub(crate) fn jobs_dir(contexts: &Path) -> PathBuf {
     contexts.join(JOBS_DIR)
 }
 
+/// The directory with the name of the context that a job has chosen without a login. It is outside
+/// [`jobs_dir`], because a choice says nothing about other jobs.
+pub(crate) fn choice_dir(contexts: &Path, job_dir: &Path) -> PathBuf {
+    match job_dir.strip_prefix(jobs_dir(contexts)) {
+        Ok(id) => contexts.join(CHOICES_DIR).join(id),
+        Err(_) => job_dir.with_extension("choice"),
+    }
+}
+
 pub(crate) fn remove_finished(contexts: &Path) {
-    for job in fs::read_dir(jobs_dir(contexts)).into_iter().flatten().flatten() {
+    let lists = [JOBS_DIR, CHOICES_DIR].map(|name| fs::read_dir(contexts.join(name)));
+    for job in lists.into_iter().flatten().flatten().flatten() {
         let changed = job.metadata().and_then(|dir| dir.modified());
         if changed.is_ok_and(|at| at.elapsed().is_ok_and(|age| age > MAX_JOB_TIME)) {
             let _left_for_the_next_login = fs::remove_dir_all(job.path());

@@ -199,7 +199,7 @@ impl ContextCreateArgs {
         })?;
         contexts.create(&self.name, &bundle)?;
         // Beside a manager, commands have to keep using its socket.
-        if contexts.names()?.len() == 1 && !has_manager() {
+        if (contexts.names()?.len() == 1 && !has_manager()) || contexts.job_must_choose()? {
             contexts.set_current(&self.name)?;
         } else {
             console.note(&format!("Use it with 'keyhole context use {}'.", self.name));

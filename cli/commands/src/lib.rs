@@ -17,7 +17,6 @@ pub mod status;
 pub mod ui;
 mod wait;
 
-use keyhole_client::contexts::ContextStore;
 use keyhole_client::options::global::GlobalOptions;
 use keyhole_terminal::console::Console;
 use keyhole_terminal::failure::Failure;
@@ -72,11 +71,6 @@ pub enum OperatorRequest {
 impl OperatorRequest {
     /// This is not `async`, because the body of an `async` function is compiled in the calling crate.
     pub fn run(self, global: &GlobalOptions, console: &mut Console) -> Result<(), Failure> {
-        if !matches!(self, Self::Context(_) | Self::Login(_))
-            && let Some(warning) = ContextStore::runner_context_warning(global)
-        {
-            console.warn(&warning);
-        }
         let is_one_shot = matches!(&self, Self::Secret(secret) if secret.is_one_shot())
             && !console.is_interactive();
         let command = async {

@@ -4,7 +4,6 @@ use std::collections::BTreeSet;
 
 use axum::extract::Request;
 use axum::response::Response;
-use keyhole_client::contexts::ContextStore;
 use keyhole_client::manager::ManagerClient;
 use keyhole_client::options::global::GlobalOptions;
 use keyhole_terminal::console::Console;
@@ -60,9 +59,6 @@ impl DockerSession {
     }
 
     pub(crate) async fn manager(&self) -> Result<ManagerClient, Failure> {
-        if let Some(warning) = ContextStore::runner_context_warning(&self.global) {
-            self.warn(&warning);
-        }
         ManagerClient::connect(&self.global).await
     }
 

@@ -10,52 +10,23 @@ use std::path::Path;
 use keyhole_terminal::failure::Failure;
 
 use super::{
-    CREDENTIALS_FILE, Context, ContextStore, DEFAULT, MANAGERS_FILE, create_and_lock,
-    validate_name, write_current,
+    CREDENTIALS_FILE, Context, ContextStore, MANAGERS_FILE, create_and_lock, validate_name,
+    write_current,
 };
 use crate::bundle::CredentialBundle;
 use crate::job;
-use crate::options::global::GlobalOptions;
-use crate::options::host::has_manager;
 
 impl ContextStore {
     pub fn is_in_job(&self) -> bool {
         self.job_dir.is_some()
     }
 
-    /// A warning if jobs log in on this machine, and this command falls back to the runner's own
-    /// context. Its author may expect the login of another job, and so another cluster.
-    pub fn runner_context_warning(global: &GlobalOptions) -> Option<String> {
-        let contexts = Self::open(global).ok()?;
-        let is_chosen = contexts.requested.is_some() || contexts.is_shared;
-        if is_chosen || !job::jobs_dir(&contexts.dir).exists() || contexts.job().ok()?.is_some() {
-            return None;
-        }
-        let name = match Self::selected_context(global).ok()? {
-            Some(context) => context.name,
-            None if has_manager() => DEFAULT.to_owned(),
-            None => return None,
-        };
-        Some(format!(
-            "using this machine's context {name}, because this command does not belong to a job \
-             that has logged in. Run 'keyhole login' in this job, or choose the context with \
-             --context {name} or KEYHOLE_CONTEXT={name}"
-        ))
-    }
-
     /// The job's directory, if the job has tried to log in.
     pub(super) fn job(&self) -> Result<Option<&Path>, Failure> {
-        let owner = |dir: &Path| Some(fs::symlink_metadata(dir).ok()?.uid());
-        let Some(dir) = &self.job_dir else { return Ok(None) };
-        let Some(uid) = owner(dir) else { return Ok(None) };
-        // In /tmp, another user could lead the job to a cluster of theirs.
-        if uid != rustix::process::geteuid().as_raw() && Some(uid) != dir.parent().and_then(owner) {
-            return Err(Failure::new(format!(
-                "{} belongs to another user; run all of this job's commands as one user",
-                dir.display()
-            )));
+        match &self.job_dir {
+            Some(dir) if exists_for_job(dir)? => Ok(Some(dir)),
+            _ => Ok(None),
         }
-        Ok(Some(dir))
     }
 
     /// Refuses other credentials than the job's, if only the runner's settings have selected them.
@@ -130,12 +101,25 @@ impl ContextStore {
         self.forget_failed_login(name);
         if self.is_in_job() {
             // A login in the runner's temporary directory works without a writable home.
-            let _only_for_a_warning = create_and_lock(&job::jobs_dir(&self.dir));
+            let _only_a_marker = create_and_lock(&job::jobs_dir(&self.dir));
         }
         Ok(())
     }
 
-    fn private_dir(&self) -> Option<&Path> {
+    pub(super) fn private_dir(&self) -> Option<&Path> {
         if self.is_shared { None } else { self.job_dir.as_deref() }
     }
+}
+
+/// Whether a job's directory exists. In /tmp, another user could lead the job to a cluster of theirs.
+pub(super) fn exists_for_job(dir: &Path) -> Result<bool, Failure> {
+    let owner = |dir: &Path| Some(fs::symlink_metadata(dir).ok()?.uid());
+    let Some(uid) = owner(dir) else { return Ok(false) };
+    if uid != rustix::process::geteuid().as_raw() && Some(uid) != dir.parent().and_then(owner) {
+        return Err(Failure::new(format!(
+            "{} belongs to another user; run all of this job's commands as one user",
+            dir.display()
+        )));
+    }
+    Ok(true)
 }

@@ -7,7 +7,6 @@ use std::path::Path;
 use std::time::Duration;
 
 use clap::{Args, ValueEnum};
-use keyhole_client::contexts::ContextStore;
 use keyhole_client::manager::ManagerClient;
 use keyhole_client::options::global::GlobalOptions;
 use keyhole_client::options::host::ManagerAddress;
@@ -91,9 +90,6 @@ impl RotatorAddArgs {
         console: &mut Console,
     ) -> Result<(), Failure> {
         value::protect_process()?;
-        if let Some(warning) = ContextStore::runner_context_warning(global) {
-            console.warn(&warning);
-        }
         let mut manager = ManagerClient::connect(global).await?;
         let registration = Registration::new(global, &mut manager, &self.secret).await?;
         let admin = &registration.login;

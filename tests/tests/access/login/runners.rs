@@ -110,7 +110,6 @@ fn a_refused_job_gets_no_other_credentials() {
     for refused in
         [job("CI_JOB_ID=2"), job("CI_JOB_ID=3 KEYHOLE_CONTEXT=key"), shared(4), job("CI_JOB_ID=1")]
     {
-        assert_says(&refused.keyhole("secret ls"), 0, "");
         assert_says(&run(refused.login("feature", ""), b""), 1, "does not have the claims");
         assert_says(&refused.keyhole("secret ls"), 1, "login for context");
     }
@@ -133,7 +132,7 @@ fn a_refused_job_gets_no_other_credentials() {
 
 #[test]
 #[ignore = "needs root"]
-fn a_command_without_a_login_warns_that_it_uses_the_runners_context() {
+fn a_job_on_a_runner_with_logins_uses_only_the_context_that_it_has_chosen() {
     let team = Team::start(1);
     team.bind(DEPLOY);
     team.create("key --out key.toml");
@@ -156,16 +155,12 @@ fn a_command_without_a_login_warns_that_it_uses_the_runners_context() {
 
         log_in_together(std::slice::from_ref(&first), "");
         assert_eq!(stderr(&first, "secret ls"), "");
-        for job in [&second, &tool] {
-            let warning = stderr(job, "secret ls");
-            assert!(
-                warning.contains("warning: using this machine's context production"),
-                "{warning}"
-            );
-            assert!(warning.contains("--context production"), "{warning}");
-            assert_eq!(stderr(job, "--context production secret ls"), "");
-            assert_eq!(stderr(job, "context show"), "");
-        }
+        assert_eq!(stderr(&tool, "secret ls"), "");
+        assert_says(&second.keyhole("secret ls"), 1, "--context production");
+        assert_eq!(stderr(&second, "--context production secret ls"), "");
+        stderr(&second, "context use production");
+        assert_eq!(stderr(&second, "secret ls"), "");
+        assert_says(&job(&format!("{id}=3")).keyhole("secret ls"), 1, "has not chosen a cluster");
         assert_eq!(stderr(&job("KEYHOLE_CONTEXT=production"), "secret ls"), "");
     }
 }
