@@ -29,6 +29,11 @@ impl Diagnosis {
     pub const HOST_REFUSED: Self = Self("this host may not connect");
     /// The server accepts connections, but no logins.
     pub const STARTING: Self = Self("the server is starting or shutting down");
+    pub const BAD_CERTIFICATE: Self = Self("a TLS certificate is missing or not trusted");
+    pub const TLS_FAILED: Self = Self("the TLS connection failed");
+    /// From libpq, with `require_auth=!password`.
+    pub const WANTS_PLAIN_PASSWORD: Self =
+        Self("the server is not verified, and asks for the password in plain text");
 
     /// Recognises a cause in the error output of a program or server.
     pub fn from_output(output: &[u8]) -> Option<Self> {
@@ -156,8 +161,9 @@ const CAUSES: &[(&[&str], Diagnosis)] = &[
         &["timed out", "i/o timeout", "timeout expired"],
         Diagnosis("the server does not answer in time"),
     ),
-    (&["certificate"], Diagnosis("a TLS certificate is missing or not trusted")),
-    (&["ssl", "tls"], Diagnosis("the TLS connection failed")),
+    (&["server requested a cleartext password"], Diagnosis::WANTS_PLAIN_PASSWORD),
+    (&["certificate"], Diagnosis::BAD_CERTIFICATE),
+    (&["ssl", "tls"], Diagnosis::TLS_FAILED),
     (
         &["could not connect", "can't connect", "unable to connect", "connection to server*failed"],
         Diagnosis("cannot connect to the server"),

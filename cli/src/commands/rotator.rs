@@ -46,8 +46,8 @@ pub(crate) enum RotatorCommand {
     /// Set up password rotation for a database, and print the SQL to run
     #[command(after_help = "Examples:\n  \
         keyhole rotator add db --source postgres --host db.example --like shop > roles.sql\n  \
-        keyhole rotator add db --source postgres --host pg-1,pg-2 --like shop --sslmode require")]
-    Add(add::RotatorAddArgs),
+        keyhole rotator add db --source postgres --host pg-1,pg-2 --like shop --rotator-ca /ca.pem")]
+    Add(Box<add::RotatorAddArgs>),
     /// Run the rotator, which rotates credentials and syncs external stores
     #[command(after_help = "Examples:\n  \
         keyhole rotator run\n  \

@@ -23,6 +23,11 @@ impl Failure {
         Self { text: format!("{context}: {}", self.text), ..self }
     }
 
+    /// Appends what to do.
+    pub(super) fn advice(self, advice: &str) -> Self {
+        Self { text: format!("{}; {advice}", self.text), ..self }
+    }
+
     /// Classifies the error `output` of another program or a server. `context` says what failed.
     ///
     /// The output itself goes to this source's standard error, which only interactive commands show.

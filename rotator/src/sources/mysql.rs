@@ -21,7 +21,7 @@ use super::client::{ClientProcess, ClientProgram, MemoryFile};
 use super::failure::Failure;
 use super::login::{Login, Password};
 use super::server::{LoginChange, OldLogin, Role, Server, ServerInfo, Session};
-use super::settings::{Address, Format, Settings, SslMode};
+use super::settings::{Address, Format, SYSTEM_CAS, Settings, SslMode};
 use crate::contract::RunNumber;
 
 pub(super) static MYSQL: ClientProgram = ClientProgram {
@@ -136,7 +136,10 @@ fn tls_options(settings: &Settings) -> Vec<(&'static str, &str)> {
         ("ssl-cert", &settings.sslcert),
         ("ssl-key", &settings.sslkey),
     ];
-    let files = files.into_iter().filter_map(|(key, path)| Some((key, path.as_deref()?)));
+    // Without a CA, the client uses those of the machine.
+    let files = files
+        .into_iter()
+        .filter_map(|(key, path)| Some((key, path.as_deref().filter(|path| *path != SYSTEM_CAS)?)));
     mode.map(|mode| ("ssl-mode", mode)).into_iter().chain(files).collect()
 }
 
@@ -152,8 +155,9 @@ fn tls_lines(settings: &Settings) -> String {
 
 /// The TLS options of MariaDB's client, whose defaults depend on its version. With `ssl=1` and no
 /// verification, it uses TLS where the server offers it, as MySQL's client does by default.
-fn mariadb_group(sslmode: Option<SslMode>) -> &'static str {
-    match sslmode {
+fn mariadb_group(settings: &Settings) -> &'static str {
+    match settings.sslmode {
+        None if settings.rotator_ca.is_some() => "[client-mariadb]\nssl=1\n",
         Some(SslMode::Disable) => "[client-mariadb]\nssl=0\nssl-verify-server-cert=0\n",
         None | Some(SslMode::Require) => "[client-mariadb]\nssl=1\nssl-verify-server-cert=0\n",
         Some(SslMode::VerifyCa | SslMode::VerifyFull) => {
@@ -171,7 +175,7 @@ fn my_cnf(settings: &Settings, address: &Address, login: &Login) -> String {
         .map(|name| format!("[mysql]\ndatabase={name}\n"))
         .unwrap_or_default();
     let connection = address_lines(address) + &tls_lines(settings);
-    let mariadb = mariadb_group(settings.sslmode);
+    let mariadb = mariadb_group(settings);
     // PyMySQL ignores a demand for TLS in this file, and would connect in plain text. It refuses a
     // file that repeats a group.
     let repeated = if settings.has_tls() { "[client]\n" } else { "" };
@@ -204,9 +208,8 @@ fn admin_cnf(settings: &Settings, address: &Address) -> Result<Zeroizing<String>
     let mut text =
         Zeroizing::new(format!("[client]\n{}{}", address_lines(address), tls_lines(settings)));
     // Whoever names a CA wants it to be used, so the default must not turn verification off.
-    let has_ca = file.lines().any(|line| option_name(line).replace('_', "-").starts_with("ssl-ca"));
-    if settings.sslmode.is_some() || !has_ca {
-        text.extend([mariadb_group(settings.sslmode), "[client]\n"]);
+    if settings.sslmode.is_some() || !names_ca(&file) {
+        text.extend([mariadb_group(settings), "[client]\n"]);
     }
     for line in file.lines() {
         let key = option_name(line);
@@ -222,12 +225,17 @@ fn admin_cnf(settings: &Settings, address: &Address) -> Result<Zeroizing<String>
     Ok(text)
 }
 
+fn names_ca(file: &AdminFile) -> bool {
+    file.lines().any(|line| option_name(line).replace('_', "-").starts_with("ssl-ca"))
+}
+
 fn option_name(line: &str) -> &str {
     admin::split_key_value(line).0.trim_start_matches("loose-").trim_start_matches("skip-")
 }
 
 impl Mysql {
     async fn open(settings: &Settings, address: &Address) -> Result<ClientProcess, Failure> {
+        let settings = &settings.for_rotator(address);
         start(settings, address, &admin_cnf(settings, address)?).await
     }
 
@@ -356,16 +364,6 @@ impl Server for Mysql {
         settings.refuse_query_in_file()
     }
 
-    fn settings_warning(settings: &Settings) -> Option<String> {
-        let remote = settings.servers().find(|address| address.is_remote())?;
-        settings.sslmode.is_none().then(|| {
-            format!(
-                "sslmode is not set, so connections to {remote} use TLS only if the server offers \
-                 it, and do not verify its certificate; set sslmode = \"verify-full\""
-            )
-        })
-    }
-
     async fn connect(
         settings: &Settings,
         address: &Address,
@@ -394,6 +392,7 @@ impl Server for Mysql {
         let replicas = replicas.split(',').filter(|host| *host != "NULL");
         let info = ServerInfo {
             administrator: user_name(user),
+            guards_password: names_ca(&AdminFile::read(&settings.admin)?),
             is_replica: !["0", "OFF"].contains(&read_only),
             replicas: replicas
                 .map(|host| host.rsplit_once(':').map_or(host, |(address, _)| address).to_owned())
@@ -581,6 +580,7 @@ SELECT * FROM keyhole.seen;"
         address: &Address,
         login: &Login,
     ) -> Result<String, Failure> {
+        let settings = &settings.for_rotator(address);
         let mut client =
             start(settings, address, &Zeroizing::new(my_cnf(settings, address, login))).await?;
         Ok(user_name(&client.query("SELECT CURRENT_USER();").await?.concat()))

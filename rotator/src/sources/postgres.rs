@@ -8,6 +8,7 @@
 //! Invariant: the server is sent only a SCRAM verifier, so no password reaches its logs.
 
 use std::ffi::OsString;
+use std::path::Path;
 use std::time::Duration;
 
 use zeroize::Zeroizing;
@@ -17,7 +18,7 @@ use super::client::{ClientProcess, ClientProgram, MemoryFile};
 use super::failure::Failure;
 use super::login::Login;
 use super::server::{LoginChange, OldLogin, Role, Server, ServerInfo, Session};
-use super::settings::{Address, Format, Settings};
+use super::settings::{Address, Format, SYSTEM_CAS, Settings};
 use crate::contract::{OWN_PROGRAM, RunNumber};
 
 pub(super) static PSQL: ClientProgram = ClientProgram {
@@ -30,6 +31,14 @@ pub(super) static PSQL: ClientProgram = ClientProgram {
 /// A login always includes the port, because Debian's psql otherwise uses that of a local server.
 const DEFAULT_PORT: u16 = 5432;
 const TEST_QUERY: &str = "SELECT session_user AS keyhole_test;";
+/// From this version on, libpq can refuse to send a password in plain text.
+const REQUIRE_AUTH_SINCE: u32 = 160_000;
+/// Where Debian, Red Hat and SUSE keep the machine's CAs. Only libpq 16 finds them by itself.
+const CA_BUNDLES: [&str; 3] = [
+    "/etc/ssl/certs/ca-certificates.crt",
+    "/etc/pki/tls/certs/ca-bundle.crt",
+    "/etc/ssl/ca-bundle.pem",
+];
 
 /// If this process stalls during a change, the server aborts the transaction after 10 s.
 const BEGIN: &str = "BEGIN ISOLATION LEVEL READ COMMITTED READ WRITE;
@@ -45,7 +54,7 @@ const MARK_REGEX: &str = "(?:keyhole secret ([^ ]+) )?keyhole run ([0-9A-Za-z-]+
 const INFO_QUERY: &str = "SET statement_timeout = 0; SET standard_conforming_strings = on; SET client_min_messages = error;
 SELECT count(set_config(name, '0', false)) FROM pg_settings
     WHERE name IN ('transaction_timeout', 'idle_session_timeout') \\gset
-SELECT session_user, pg_is_in_recovery(), current_setting('port'), (
+SELECT session_user, pg_is_in_recovery(), current_setting('port'), :VERSION_NUM, (
     SELECT string_agg(coalesce(host(client_addr), 'this machine'), ',') FROM pg_stat_activity
     WHERE backend_type = 'walsender' AND datid IS NULL
         AND application_name NOT IN ('pg_basebackup', 'pg_receivewal', 'barman_receive_wal'));";
@@ -63,13 +72,35 @@ async fn start(
     first_query: &str,
 ) -> Result<(ClientProcess, Vec<String>), Failure> {
     let file = MemoryFile::new(Zeroizing::new(format!("[login]\n{lines}")).as_bytes())?;
-    let variables =
-        [("PGSERVICEFILE", file.path().into_os_string()), ("PGAPPNAME", OWN_PROGRAM.into())];
+    let mut variables =
+        vec![("PGSERVICEFILE", file.path().into_os_string()), ("PGAPPNAME", OWN_PROGRAM.into())];
+    if is_unverified(lines) {
+        // An older libpq ignores the variable, but would refuse the same setting in the file.
+        variables.push(("PGREQUIREAUTH", "!password".into()));
+    }
     let options =
         ["-XqAtw", "-F", "\t", "-v", "ON_ERROR_STOP=1", "service=login"].map(OsString::from);
     let mut client = ClientProcess::start(&PSQL, &address.to_string(), &options, &variables)?;
     let answer = client.query(first_query).await?;
     Ok((client, answer))
+}
+
+/// Whether the lines of a service file lead to another machine, and do not verify it.
+fn is_unverified(lines: &str) -> bool {
+    let value = |key| lines.lines().find_map(|line| line.strip_prefix(key));
+    let host = value("hostaddr=").or_else(|| value("host=")).unwrap_or_default();
+    Address { host: host.to_owned(), port: None }.is_remote()
+        && !value("sslmode=").is_some_and(|mode| mode.starts_with("verify-"))
+}
+
+/// The lines of a service file with which the rotator reaches `address`.
+fn own_connection_lines(settings: &Settings, address: &Address) -> String {
+    let mut settings = settings.for_rotator(address);
+    if settings.sslrootcert.as_deref() == Some(SYSTEM_CAS) {
+        let bundle = CA_BUNDLES.into_iter().find(|file| Path::new(file).exists());
+        settings.sslrootcert = Some(bundle.unwrap_or(CA_BUNDLES[0]).to_owned());
+    }
+    connection_lines(&settings, std::slice::from_ref(address), &tls_options(&settings))
 }
 
 /// The settings for TLS, as libpq calls them in a file and in a URL.
@@ -134,11 +165,7 @@ fn admin_lines(
             text.extend([key, "=", value, "\n"]);
         }
     }
-    text.push_str(&connection_lines(
-        settings,
-        std::slice::from_ref(address),
-        &tls_options(settings),
-    ));
+    text.push_str(&own_connection_lines(settings, address));
     Ok((text, has_other_host))
 }
 
@@ -199,9 +226,11 @@ impl Server for Postgres {
         let (lines, has_other_host) = admin_lines(settings, address)?;
         let (client, answer) = start(address, &lines, INFO_QUERY).await?;
         let answer = answer.concat();
-        let [administrator, is_replica, port, replicas] = columns(&answer);
+        let [administrator, is_replica, port, psql_version, replicas] = columns(&answer);
         let info = ServerInfo {
             administrator: administrator.to_owned(),
+            guards_password: !is_unverified(&lines)
+                || psql_version.parse().is_ok_and(|version: u32| version >= REQUIRE_AUTH_SINCE),
             is_replica: is_replica == "t",
             replicas: replicas.split_terminator(',').map(str::to_owned).collect(),
             may_have_pooler: has_other_host
@@ -360,10 +389,7 @@ ROLLBACK;",
         address: &Address,
         login: &Login,
     ) -> Result<String, Failure> {
-        let lines = Zeroizing::new(with_login(
-            &connection_lines(settings, std::slice::from_ref(address), &tls_options(settings)),
-            login,
-        ));
+        let lines = Zeroizing::new(with_login(&own_connection_lines(settings, address), login));
         let (_client, rows) = start(address, &lines, TEST_QUERY).await?;
         Ok(rows.join(" "))
     }
@@ -381,6 +407,26 @@ mod tests {
         settings.extend(extra.as_object().unwrap().clone());
         let login = Login { user: "shop_a".into(), password: Zeroizing::new("x".into()) };
         Postgres::value(&Settings::read(settings).unwrap(), &login)
+    }
+
+    #[test]
+    fn the_ca_of_the_rotator_does_not_reach_applications() {
+        let with_ca = value(json!({"host": "db.example", "rotator-ca": "/ca"}));
+        assert_eq!(with_ca, value(json!({"host": "db.example"})));
+    }
+
+    #[test]
+    fn the_first_value_of_a_key_decides_whether_a_server_is_verified() {
+        for (lines, expected) in [
+            ("host=db\n", true),
+            ("host=db\nsslmode=require\nsslmode=verify-full\n", true),
+            ("hostaddr=192.0.2.1\nhost=localhost\n", true),
+            ("sslmode=verify-ca\nhost=db\n", false),
+            ("host=127.0.0.1\nhost=db\n", false),
+            ("host=169.254.7.2\n", false),
+        ] {
+            assert_eq!(is_unverified(lines), expected, "{lines}");
+        }
     }
 
     #[test]

@@ -290,11 +290,19 @@ impl Redis {
 impl Server for Redis {
     const DEFAULT_PORT: u16 = DEFAULT_PORT;
     const USERS_REPLICATE: bool = false;
+    const HOW_TO_VERIFY: &str =
+        "set sslmode = \"verify-ca\" and sslrootcert; or, to do without TLS, sslmode = \"disable\"";
 
     fn prepare(settings: &mut Settings) -> Result<(), Failure> {
         settings.refuse_old_role()?;
         let invalid =
             |reason: &str| Err(Failure::new(format!("invalid sslmode in rotator.toml: {reason}")));
+        if settings.rotator_ca.is_some() {
+            return Err(Failure::new(
+                "invalid settings in rotator.toml: for Redis, replace rotator-ca with sslmode = \
+                 \"verify-ca\" and sslrootcert",
+            ));
+        }
         match (read_admin_login(settings)?.has_tls, settings.sslmode) {
             (true, None) => settings.sslmode = Some(SslMode::VerifyCa),
             (true, Some(SslMode::Disable)) => {
@@ -339,6 +347,7 @@ impl Server for Redis {
         };
         let info = ServerInfo {
             administrator: admin.login.user,
+            guards_password: false,
             is_replica: with_flag('M').next().is_some(),
             replicas: with_flag('S')
                 .filter_map(|line| client_host(line))

@@ -82,6 +82,8 @@ pub(super) struct ServerInfo {
     pub(super) replicas: Vec<String>,
     /// Whether applications connect to a different address than the server's own.
     pub(super) may_have_pooler: bool,
+    /// Whether the client keeps the password from an impostor, even without `sslmode`.
+    pub(super) guards_password: bool,
 }
 
 /// A server of a cluster whose users do not replicate.
@@ -97,15 +99,13 @@ pub(super) trait Server: Sized {
     const DEFAULT_PORT: u16;
     /// Whether a replica gets the users of its primary.
     const USERS_REPLICATE: bool;
+    /// The ways out for a server that the rotator does not verify.
+    const HOW_TO_VERIFY: &str = "set rotator-ca to the file of its CA or to \"system\"; or, to do \
+        without verification, set sslmode = \"require\", or \"disable\" if it has no TLS";
 
     /// Rejects unsupported settings, and adds those that the administrator's login implies.
     fn prepare(_settings: &mut Settings) -> Result<(), Failure> {
         Ok(())
-    }
-
-    /// What `rotator check` should say about settings that work.
-    fn settings_warning(_settings: &Settings) -> Option<String> {
-        None
     }
 
     async fn connect(settings: &Settings, address: &Address)
@@ -211,6 +211,25 @@ pub(super) async fn probe<S: Server>(address: &Address) -> Reachability {
     }
 }
 
+/// Adds the ways out, if the server could not be verified.
+fn with_tls_advice(failure: Failure, settings: &Settings) -> Failure {
+    let advice = match failure.diagnosis {
+        Some(Diagnosis::WANTS_PLAIN_PASSWORD) => {
+            "let it use scram-sha-256, or verify it: in rotator.toml, set rotator-ca to the file of \
+             its CA, or to \"system\""
+        }
+        Some(Diagnosis::BAD_CERTIFICATE | Diagnosis::TLS_FAILED)
+            if settings.rotator_ca.is_some() =>
+        {
+            "in rotator.toml, set rotator-ca to the file of the server's CA, and use a host name \
+             from its certificate; or, to do without verification, replace rotator-ca with sslmode \
+             = \"require\", or with \"disable\" if the server has no TLS"
+        }
+        _ => return failure,
+    };
+    failure.advice(advice)
+}
+
 /// All servers of a section. At least one is connected.
 pub(super) struct Servers<S> {
     pub(super) connected: Vec<ConnectedServer<S>>,
@@ -221,7 +240,10 @@ impl<S: Server> Servers<S> {
     pub(super) async fn connect(settings: &Settings) -> Result<Self, Failure> {
         let connect = async |address: &Address| match S::connect(settings, address).await {
             Ok((server, info)) => Ok(ConnectedServer { address: address.clone(), server, info }),
-            Err(failure) => Err(FailedServer { failure, reachability: probe::<S>(address).await }),
+            Err(failure) => Err(FailedServer {
+                failure: with_tls_advice(failure, settings),
+                reachability: probe::<S>(address).await,
+            }),
         };
         let mut servers = Self { connected: Vec::new(), failed: Vec::new() };
         for outcome in join_all(settings.servers().map(connect)).await {
@@ -283,6 +305,21 @@ impl<S: Server> Servers<S> {
         Err(Failure::new(format!(
             "each server of the cluster has its own users: add {others} to hosts"
         )))
+    }
+
+    /// Says so, if nobody has decided about TLS, and an impostor could get the rotator's password.
+    pub(super) fn unverified_reminder(&self, settings: &Settings) -> Option<String> {
+        let exposed = self.connected.iter().find(|server| {
+            server.address.is_remote()
+                && !server.info.guards_password
+                && settings.for_rotator(&server.address).sslmode.is_none()
+        })?;
+        Some(format!(
+            "the rotator does not verify {}, so another server at that address could get its \
+             password; in rotator.toml, {}",
+            exposed.address,
+            S::HOW_TO_VERIFY
+        ))
     }
 
     /// The replicas' addresses, if there are more replicas than the settings list. A server does

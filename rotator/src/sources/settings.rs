@@ -9,6 +9,9 @@ use serde::Deserialize;
 use super::failure::Failure;
 use crate::contract;
 
+/// Instead of a file: the CAs that the machine trusts.
+pub const SYSTEM_CAS: &str = "system";
+
 /// How the applications get the login.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Deserialize)]
 #[serde(rename_all = "lowercase")]
@@ -147,6 +150,9 @@ pub(super) struct Settings {
     pub(super) sslrootcert: Option<String>,
     pub(super) sslcert: Option<String>,
     pub(super) sslkey: Option<String>,
+    /// The file of the CA with which the rotator verifies remote servers, or [`SYSTEM_CAS`].
+    /// Applications do not get it.
+    pub(super) rotator_ca: Option<String>,
     /// Appended to the query of a URL.
     pub(super) query: Option<String>,
     /// Whether the rotator's machine may log in with the roles.
@@ -156,6 +162,11 @@ pub(super) struct Settings {
 
 fn parse_addresses(list: &str) -> Result<Vec<Address>, String> {
     list.split(',').map(|host| Address::try_from(host.to_owned())).collect()
+}
+
+/// Whether one of these comma-separated addresses is on another machine.
+pub fn has_remote_address(list: &str) -> bool {
+    parse_addresses(list).is_ok_and(|addresses| addresses.iter().any(Address::is_remote))
 }
 
 fn yes() -> bool {
@@ -237,6 +248,7 @@ impl Settings {
             ("old-role", self.old_role.as_ref(), "_-."),
             ("dbname", self.dbname.as_ref(), "_-.:/"),
             ("query", self.query.as_ref(), "_-.:/=&%+,"),
+            ("rotator-ca", self.rotator_ca.as_ref(), "_-./"),
         ] {
             if let Some(text) = text {
                 check_characters(key, text, extra)?;
@@ -265,6 +277,16 @@ impl Settings {
             .iter()
             .position(|host| host == rotator_address)
             .map_or(rotator_address, |position| &self.hosts[position])
+    }
+
+    /// The settings for the rotator's own connections to `address`.
+    pub(super) fn for_rotator(&self, address: &Address) -> Self {
+        let mut own = self.clone();
+        if self.rotator_ca.is_some() && address.is_remote() {
+            own.sslmode = Some(SslMode::VerifyFull);
+            own.sslrootcert.clone_from(&self.rotator_ca);
+        }
+        own
     }
 
     pub(super) fn has_tls(&self) -> bool {

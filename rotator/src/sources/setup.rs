@@ -10,6 +10,7 @@ use keyhole_secmem::SecretBytes;
 
 use super::failure::Failure;
 use super::login::{Login, Password};
+pub use super::settings::{SYSTEM_CAS, has_remote_address};
 use super::settings::{Settings, is_plain};
 use crate::contract;
 

@@ -404,7 +404,7 @@ pub(super) async fn list<S: Server>(request: ListRequest) -> Result<CredentialLi
         None => {}
     }
     listed.warnings.extend(pooler_warning(&servers));
-    listed.warnings.extend(S::settings_warning(&settings));
+    listed.reminders.extend(servers.unverified_reminder(&settings));
     Ok(listed)
 }
 

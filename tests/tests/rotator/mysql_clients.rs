@@ -30,12 +30,14 @@ fn without_sslmode_tls_is_used_where_offered_and_a_demand_for_verification_is_ke
         .ok("keyhole rotator add db --source mysql --host 10.0.0.1 --like shop > /tmp/roles.sql");
     machine.ok("mariadb --skip-ssl < /tmp/roles.sql");
     let check = || machine.log_in("keyhole rotator check");
+    let refused = check();
+    assert!(refused.code == 1 && refused.stderr.contains("replace rotator-ca with"), "{refused:?}");
+
+    // A section of an earlier release.
+    machine.ok("sed -i /rotator-ca/d /etc/keyhole/rotator.toml");
     let checked = check();
     assert_eq!(checked.code, 0, "{checked:?}");
-    assert!(
-        checked.stderr.contains("sslmode is not set, so connections to 10.0.0.1"),
-        "{checked:?}"
-    );
+    assert!(checked.stderr.contains("the rotator does not verify 10.0.0.1"), "{checked:?}");
 
     machine.ok("systemctl start keyhole-rotator");
     machine.wait_until("the secret", "keyhole secret inspect db");
@@ -66,6 +68,13 @@ fn without_sslmode_tls_is_used_where_offered_and_a_demand_for_verification_is_ke
     machine.ok("cp /tmp/rotator.toml /etc/keyhole && printf 'sslmode = \"verify-full\"\\n\
                 sslrootcert = \"/etc/mysql/other.crt\"\\n' >> /etc/keyhole/rotator.toml");
     assert_is_refused();
+
+    // The server's own certificate is generated in memory, and the client verifies it by the password.
+    restart_server(&machine, "");
+    machine.ok("cp /tmp/rotator.toml /etc/keyhole && echo 'rotator-ca = \"system\"' >> /etc/keyhole/rotator.toml");
+    machine.ok("systemctl start keyhole-rotator && keyhole secret rotate --now db && systemctl stop keyhole-rotator");
+    let delivered = machine.log_in("keyhole run --service shop -- cat /run/secrets/db").stdout;
+    assert!(delivered.contains("ssl=1") && !delivered.contains("verify-server-cert"));
 
     machine.ok("cp /tmp/rotator.toml /etc/keyhole");
     let login =

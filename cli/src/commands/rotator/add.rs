@@ -67,10 +67,13 @@ pub(crate) struct RotatorAddArgs {
     /// Store the credential as a URL instead of a service file
     #[arg(long)]
     url: bool,
-    /// Require TLS: require, verify-ca or verify-full
+    /// CA certificate with which the rotator verifies the server [default: the machine's CAs]
+    #[arg(long, value_name = "FILE")]
+    rotator_ca: Option<String>,
+    /// TLS for the rotator and the applications: verify-full, verify-ca, require or disable
     #[arg(long, value_name = "MODE")]
     sslmode: Option<String>,
-    /// Path of the server's CA certificate on every machine
+    /// Path of the server's CA certificate on the machines of the applications, too
     #[arg(long, value_name = "FILE")]
     sslrootcert: Option<String>,
     /// Do not disable the login of the existing role
@@ -139,8 +142,17 @@ impl RotatorAddArgs {
         self.keep_login || self.adopt
     }
 
+    /// A remote server is verified, unless the options say how, or that it is not.
+    fn rotator_ca(&self) -> Option<&str> {
+        let is_remote = setup::has_remote_address(&self.server)
+            || self.rotator_host.as_deref().is_some_and(setup::has_remote_address);
+        let is_decided = self.sslrootcert.is_some()
+            || matches!(self.sslmode.as_deref(), Some("require" | "disable"));
+        self.rotator_ca.as_deref().or((is_remote && !is_decided).then_some(setup::SYSTEM_CAS))
+    }
+
     /// The configuration section that these options describe.
-    fn section_text(&self, dialect: Dialect, admin: &Path) -> String {
+    fn section_text(&self, dialect: Dialect, admin: &Path, rotator_ca: Option<&str>) -> String {
         let settings = [
             ("source", Some(dialect.source_name().into())),
             ("host", Some(self.server.as_str().into())),
@@ -155,6 +167,7 @@ impl RotatorAddArgs {
             ("at", self.at.as_deref().map(toml::Value::from)),
             ("sslmode", self.sslmode.as_deref().map(toml::Value::from)),
             ("sslrootcert", self.sslrootcert.as_deref().map(toml::Value::from)),
+            ("rotator-ca", rotator_ca.map(toml::Value::from)),
         ];
         sections::format_section(&self.secret, &settings)
     }
@@ -165,16 +178,18 @@ impl RotatorAddArgs {
             Source::Postgres => Dialect::Postgres,
             Source::Mysql => Dialect::Mysql,
         };
-        if self.sslrootcert.as_ref().is_some_and(|path| !path.starts_with('/') && path != "system")
+        for (option, path) in [("sslrootcert", &self.sslrootcert), ("rotator-ca", &self.rotator_ca)]
         {
-            return Err(Failure::usage(
-                "--sslrootcert must be an absolute path, because applications run in different \
-                 directories",
-            ));
+            if path.as_ref().is_some_and(|path| !path.starts_with('/') && path != setup::SYSTEM_CAS)
+            {
+                return Err(Failure::usage(format!(
+                    "--{option} must be an absolute path, because it is used in other directories"
+                )));
+            }
         }
 
         let name = self.secret.as_str();
-        let text = self.section_text(dialect, admin);
+        let text = self.section_text(dialect, admin, self.rotator_ca());
         let file = self.files.file.display();
         let parse = |text: &str| {
             config::parse(text)
@@ -193,7 +208,9 @@ impl RotatorAddArgs {
             Some(existing)
                 if parse(&text)?.values().all(|wanted| has_same_roles(wanted, &existing)) =>
             {
-                if !before.contains(&text) {
+                // A default does not count as a different setting.
+                if !before.contains(&self.section_text(dialect, admin, self.rotator_ca.as_deref()))
+                {
                     console.warn(&format!(
                         "[{name}] already exists in {file} with different settings, which were \
                          kept; to change them, edit the file"
