@@ -59,7 +59,7 @@ impl PackagedUnit {
 impl ServiceUnit for PackagedUnit {
     fn inspect(&self) -> UnitReport {
         let mut report = UnitReport::default();
-        // If the file has a PIN, only root can read it.
+        // An operator may have made the file readable only by root.
         if let (Some(at_start), Ok(file)) = (&self.at_start, UnitFile::read()) {
             self.compare_settings(at_start, &file, &mut report);
         }

@@ -1,9 +1,10 @@
 //! The options of this machine's services. They are variables in the file [`UNIT_FILE`], which the units
 //! of systemd read.
 
-use std::fs::OpenOptions;
+use std::fs::{OpenOptions, Permissions};
 use std::io::{self, Write};
 use std::net::{IpAddr, SocketAddr, UdpSocket};
+use std::os::unix::fs::{OpenOptionsExt, PermissionsExt, fchown};
 use std::path::{Path, PathBuf};
 
 use keyhole_client::options::environment_file::quoted;
@@ -12,6 +13,7 @@ use keyhole_manager::app::ManagerConfig;
 use keyhole_manager::unlock::UnlockProgram;
 use keyhole_node_fs::config::NodeConfig;
 use keyhole_terminal::failure::Failure;
+use nix::unistd::Group;
 
 use crate::commands::manager::ManagerRunArgs;
 use crate::commands::node::NodeRunArgs;
@@ -169,11 +171,24 @@ impl UnitVariables {
         for (name, value) in &self.added {
             lines += &format!("{name}={}\n", quoted(value));
         }
-        if let Some(dir) = Path::new(UNIT_FILE).parent() {
-            std::fs::create_dir_all(dir)?;
+        if !Path::new(UNIT_FILE).exists() {
+            create_unit_file()?;
         }
-        OpenOptions::new().append(true).create(true).open(UNIT_FILE)?.write_all(lines.as_bytes())
+        OpenOptions::new().append(true).open(UNIT_FILE)?.write_all(lines.as_bytes())
     }
+}
+
+/// As the package does: the file may get a token later, and the manager reads it to check its next start.
+fn create_unit_file() -> io::Result<()> {
+    if let Some(dir) = Path::new(UNIT_FILE).parent() {
+        std::fs::create_dir_all(dir)?;
+    }
+    let file = OpenOptions::new().append(true).create(true).mode(0o600).open(UNIT_FILE)?;
+    if let Some(group) = Group::from_name(super::services::MANAGER)? {
+        fchown(&file, None, Some(group.gid.as_raw()))?;
+        file.set_permissions(Permissions::from_mode(0o640))?;
+    }
+    Ok(())
 }
 
 /// The address from which this machine reaches others. `None` if it has no route to them.
