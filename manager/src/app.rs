@@ -17,7 +17,9 @@ mod restore;
 pub use crate::background::next_start::{ServiceUnit, UnitReport};
 pub use config::{JoinManager, ManagerConfig};
 pub use error::StartError;
-pub use restore::{RestoreError, RestoreOptions, RestoreSummary, check_backup, restore};
+pub use restore::{
+    AUTOLOCK_OPTIONS, RestoreError, RestoreOptions, RestoreSummary, check_backup, restore,
+};
 
 use std::fs;
 use std::net::SocketAddr;

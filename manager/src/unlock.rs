@@ -66,10 +66,11 @@ impl WrappedKeys {
     }
 }
 
-/// The unlock key of a store that does not exist yet. Its program has wrapped and unwrapped it.
+/// The unlock key of a store that does not exist yet.
 pub struct FirstUnlockKey {
     pub(crate) key: Key32,
-    wrapped: Vec<u8>,
+    /// With auto-unlock, what the program has wrapped, and unwrapped again.
+    wrapped: Option<Vec<u8>>,
 }
 
 impl FirstUnlockKey {
@@ -78,7 +79,12 @@ impl FirstUnlockKey {
     /// Generates the key, and tries both verbs of the program with it.
     pub async fn new(program: &UnlockProgram) -> Result<Self, UnlockError> {
         let key = program.generate_key()?;
-        Ok(Self { wrapped: program.wrap_key(&key).await?, key })
+        Ok(Self { wrapped: Some(program.wrap_key(&key).await?), key })
+    }
+
+    /// Generates a key that an operator enters at each start.
+    pub fn manual() -> io::Result<Self> {
+        Ok(Self { key: Key32::generate().map_err(io::Error::other)?, wrapped: None })
     }
 
     /// The key that the operator has to keep.
@@ -92,7 +98,8 @@ impl FirstUnlockKey {
     }
 
     pub(crate) fn write(&self, dir: &Path) -> Result<(), UnlockError> {
-        write_wrapped(Self::path(dir), dir, Some(&self.wrapped))
+        let Some(wrapped) = &self.wrapped else { return Ok(()) };
+        write_wrapped(Self::path(dir), dir, Some(wrapped))
     }
 }
 

@@ -22,7 +22,6 @@ use super::StartError;
 use super::data_dir::{dir_error, ensure_empty, own_hostname, process_actor, random};
 use super::force::CONNECT_TIMEOUT;
 use crate::audit::{AuditCloseError, AuditConfig, AuditLog, ChainHead, files};
-use crate::background::next_start::LOST_AUTOLOCK;
 use crate::background::store_keys::UNLOCK_KEY;
 use crate::keys::Kek;
 use crate::raft::RaftHandle;
@@ -36,6 +35,10 @@ use crate::{ca, clock};
 /// each line, and is removed at the first start.
 const PREVIOUS_MANAGERS: &str = "previous managers";
 
+/// What the restore of a cluster with autolock needs.
+pub const AUTOLOCK_OPTIONS: &str = "the cluster had autolock, so its restore needs --autolock=true for a new \
+    unlock key, --unlock-with NAME for auto-unlock, or --autolock=false for a key file";
+
 /// The options of `keyhole cluster restore`.
 pub struct RestoreOptions<'a> {
     /// The directory for the new store. It has to be empty or missing.
@@ -48,6 +51,8 @@ pub struct RestoreOptions<'a> {
     pub kek_file: Option<PathBuf>,
     /// Turns autolock on with this key. Then no key file is ever written.
     pub autolock: Option<&'a FirstUnlockKey>,
+    /// Whether a key file may take the place of the backed-up cluster's autolock.
+    pub may_drop_autolock: bool,
 }
 
 /// What was restored.
@@ -66,8 +71,8 @@ pub struct RestoreSummary {
     pub services: usize,
     /// How many nodes the cluster has.
     pub nodes: usize,
-    /// Whether the backed-up cluster had autolock, and the restored one does not.
-    pub has_lost_autolock: bool,
+    /// Whether the backed-up cluster had autolock.
+    pub had_autolock: bool,
 }
 
 /// Why nothing was restored.
@@ -80,6 +85,8 @@ pub enum RestoreError {
          directory"
     )]
     NotEmpty { dir: String, found: String },
+    #[error("nothing was restored: {AUTOLOCK_OPTIONS}")]
+    WouldDropAutolock,
     /// The directory, the keys or the store could not be created.
     #[error(transparent)]
     Start(#[from] StartError),
@@ -119,6 +126,9 @@ fn restore_in(
     let dir = &options.data_dir;
     check_empty(dir, kek_file)?;
     let prepared = PreparedRestore::load(&options.from, &options.unlock, options.autolock)?;
+    if prepared.restored.had_autolock && options.autolock.is_none() && !options.may_drop_autolock {
+        return Err(RestoreError::WouldDropAutolock);
+    }
     let identity = StoreIdentity {
         cluster: prepared.restored.cluster.to_string(),
         manager: prepared.member.node.to_string(),
@@ -215,7 +225,7 @@ impl PreparedRestore {
             secrets: state.secrets().values().map(|secret| (secret.id, secret.last)).collect(),
             services: state.services().len(),
             nodes: state.nodes().len(),
-            has_lost_autolock: had_autolock && autolock.is_none(),
+            had_autolock,
         };
         Ok(Self { state, at, member, pair, records, previous_addresses, restored })
     }
@@ -282,7 +292,7 @@ fn write_store(
     options: &RestoreOptions<'_>,
     kek_file: &Path,
     identity: &StoreIdentity,
-    PreparedRestore { state, at, member, pair, previous_addresses, restored, .. }: &PreparedRestore,
+    PreparedRestore { state, at, member, pair, previous_addresses, .. }: &PreparedRestore,
 ) -> Result<store::PreparedGeneration, StartError> {
     let (kek, sealed_for) = match options.autolock {
         None => (Kek::open_or_create(kek_file)?, SealedFor::default()),
@@ -300,12 +310,8 @@ fn write_store(
     let draft = Store::first_draft(Dir::lock(&options.data_dir)?, identity, &kek, sealed_for)?;
     let previous_addresses =
         SecretBytes::copy_and_wipe(&mut previous_addresses.clone().into_bytes());
-    let mut local_secrets =
+    let local_secrets =
         vec![(PREVIOUS_MANAGERS, previous_addresses.map_err(StartError::key_generation)?)];
-    if restored.has_lost_autolock {
-        local_secrets
-            .push((LOST_AUTOLOCK, SecretBytes::zeroed(1).map_err(StartError::key_generation)?));
-    }
     pair.write_restored_store(draft, state, *at, member, local_secrets)
         .map_err(|e| StartError::system("write the database", e))
 }

@@ -18,10 +18,7 @@ use crate::authz::{Authorized, OwnWork};
 use crate::key_file::KeyFile;
 use crate::keys::KeyError;
 use crate::manager::Manager;
-use crate::store::{Store, StoreError, ignore_outcome};
-
-/// A local secret that marks a restore which dropped autolock. It is removed once autolock is on.
-pub(crate) const LOST_AUTOLOCK: &str = "restored without autolock";
+use crate::store::{Store, StoreError};
 
 const CHECK_INTERVAL: Duration = Duration::from_secs(5);
 /// How often the whole database is read.
@@ -75,7 +72,6 @@ impl StartCheck {
         }
         problems.extend(check_key_file(store, &self.key_file, unit.key_file.as_deref()));
         problems.extend(unit.problems);
-        problems.extend(lost_autolock(store));
         problems
     }
 
@@ -127,18 +123,6 @@ fn check_key_file(store: &Store, current: &Path, next: Option<&Path>) -> Option<
          while the manager is still running"
     );
     Some(blocker(text, "keyhole cluster rotate-store-keys --wait"))
-}
-
-/// Returns a problem if a restore has dropped autolock. Clears the marker once autolock is on.
-fn lost_autolock(store: &Store) -> Option<Problem> {
-    store.local_get(LOST_AUTOLOCK).ok().flatten()?;
-    if store.as_sealed().is_locked() {
-        // If this fails, the next check repeats it.
-        store.local_put(LOST_AUTOLOCK, None, ignore_outcome());
-        return None;
-    }
-    let text = "had autolock before its restore, but now keeps its database key in a key file";
-    Some(Problem::new(ProblemKind::KeyFile, "", text, "keyhole cluster update --autolock=true"))
 }
 
 fn is_permission_error(error: &KeyError) -> bool {

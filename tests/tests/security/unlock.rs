@@ -369,6 +369,7 @@ fn a_restore_keeps_autolock_or_reports_that_it_is_off() {
     let restore = |cluster: &mut Cluster, options: &[&str]| {
         cluster.stop(Signal::KILL);
         fs::remove_dir_all(&data).unwrap();
+        fs::create_dir(&data).unwrap();
         let words = [
             "cluster",
             "restore",
@@ -379,9 +380,7 @@ fn a_restore_keeps_autolock_or_reports_that_it_is_off() {
             "--data-dir",
             &data,
         ];
-        let output = cluster.keyhole(words.iter().chain(options));
-        assert_eq!(output.code, 0, "{output:?}");
-        output
+        cluster.keyhole(words.iter().chain(options))
     };
 
     let restored = restore(&mut cluster, &["--unlock-with", &program]);
@@ -395,18 +394,22 @@ fn a_restore_keeps_autolock_or_reports_that_it_is_off() {
     cluster.resume_locked();
     unlock(&cluster, restored.stdout.split_whitespace().last().unwrap());
 
-    let restored = restore(&mut cluster, &[]);
-    assert!(restored.stderr.contains("autolock is now off"), "{restored:?}");
+    let restored = restore(&mut cluster, &["--autolock=true"]);
+    assert!(restored.code == 0 && !cluster.data().join("kek").exists(), "{restored:?}");
+    cluster.resume_locked();
+    unlock(&cluster, restored.stdout.lines().find(|line| line.starts_with(' ')).unwrap().trim());
+
+    let check = ["cluster", "restore", "--check", "--from", &backup, "--passphrase-file", &phrase];
+    assert!(cluster.ok(check).contains("needs --autolock=true"));
+    let refused = restore(&mut cluster, &[]);
+    assert!(refused.code == 1 && refused.stderr.contains("--autolock=false"), "{refused:?}");
+    assert_eq!(fs::read_dir(&data).unwrap().count(), 0);
+    fs::remove_dir(&data).unwrap();
+    cluster.ok(["cluster", "restore", "--autolock=false", "--data-dir", &data]
+        .iter()
+        .chain(&check[3..]));
     cluster.resume();
-    let note_becomes = |cluster: &Cluster, is_wanted: bool| {
-        wait::until("the note", || {
-            let status = cluster.keyhole(["status"]).stdout;
-            (status.contains("KEY FILE") == is_wanted).ok_or(status)
-        });
-    };
-    note_becomes(&cluster, true);
-    lock(&cluster);
-    note_becomes(&cluster, false);
+    wait_for_health(&cluster, "ok");
 }
 
 #[test]

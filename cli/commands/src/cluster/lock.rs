@@ -197,15 +197,15 @@ async fn show_key_if_terminal(
     Ok(())
 }
 
-fn print_key_instructions(console: &mut Console, key: &Zeroizing<String>) -> Result<(), Failure> {
+/// Prints an unlock key that an operator enters at each start.
+pub fn print_key_instructions(console: &mut Console, key: &str) -> Result<(), Failure> {
     let text = Zeroizing::new(format!(
         "Managers are locked after each start. To unlock a manager, run 'keyhole cluster unlock' \
          on its\n\
          machine and enter this key:\n\n    \
-         {}\n\n\
+         {key}\n\n\
          Keep the key in a safe place, not on a manager. Without it, you cannot unlock a \
-         manager.\n",
-        key.as_str()
+         manager.\n"
     ));
     console.print(&text)
 }

@@ -7,13 +7,13 @@ use clap::{ArgGroup, Args};
 use keyhole_client::credentials::expect_file;
 use keyhole_client::manager::ManagerClient;
 use keyhole_client::options::global::GlobalOptions;
-use keyhole_commands::cluster::lock::show_first_key;
+use keyhole_commands::cluster::lock::{print_key_instructions, show_first_key};
 use keyhole_commands::cluster::passphrase::{prompt_passphrase, read_passphrase, read_secret};
 use keyhole_domain::decode_text;
 use keyhole_domain::passphrase::whole_text;
 use keyhole_manager::app;
 use keyhole_manager::seal::backup::BackupKey;
-use keyhole_manager::unlock::UnlockProgram;
+use keyhole_manager::unlock::{FirstUnlockKey, UnlockProgram};
 use keyhole_proto::v1;
 use keyhole_terminal::console::Console;
 use keyhole_terminal::failure::Failure;
@@ -38,7 +38,7 @@ pub(crate) struct ClusterRestoreArgs {
     #[arg(long, value_name = "DIR", required_unless_present = "check")]
     data_dir: Option<PathBuf>,
     /// Only check the backup, and compare it with the cluster
-    #[arg(long, conflicts_with_all = ["data_dir", "kek_file", "unlock_with"])]
+    #[arg(long, conflicts_with_all = ["data_dir", "kek_file", "unlock_with", "autolock"])]
     check: bool,
     /// File with the backup's passphrase, or - for standard input
     #[arg(long, value_name = "FILE", group = "unlock")]
@@ -52,6 +52,10 @@ pub(crate) struct ClusterRestoreArgs {
     /// Use this auto-unlock program instead of a key file: tpm, tang, or your own
     #[arg(long, value_name = "NAME", conflicts_with = "kek_file")]
     unlock_with: Option<UnlockProgram>,
+    /// Require a new unlock key at each start; needed if the cluster had autolock
+    #[arg(long, value_name = "BOOL", num_args = 0..=1, default_missing_value = "true")]
+    #[arg(conflicts_with_all = ["kek_file", "unlock_with"])]
+    autolock: Option<bool>,
 }
 
 impl ClusterRestoreArgs {
@@ -90,14 +94,19 @@ impl ClusterRestoreArgs {
             return check(&self.from, &unlock, global, console).await;
         };
         let kek_file = self.kek_file.as_deref();
-        let keys = RestoredKeys::plan(console, command_line, &data_dir, kek_file, self.unlock_with)
-            .await?;
+        let mut keys =
+            RestoredKeys::plan(console, command_line, &data_dir, kek_file, self.unlock_with)
+                .await?;
+        if self.autolock == Some(true) {
+            keys.autolock = Some(FirstUnlockKey::manual().map_err(Failure::new)?);
+        }
         let options = app::RestoreOptions {
             data_dir: data_dir.clone(),
             from: self.from,
             unlock,
             kek_file: keys.config.kek_file.clone(),
             autolock: keys.autolock.as_ref(),
+            may_drop_autolock: self.autolock == Some(false) || kek_file.is_some(),
         };
         let restored = app::restore(options).map_err(|error| Failure::new(error.to_string()))?;
         print_restored(restored, &data_dir, &keys, console)?;
@@ -112,39 +121,26 @@ fn print_restored(
     keys: &RestoredKeys,
     console: &mut Console,
 ) -> Result<(), Failure> {
-    let app::RestoreSummary {
-        cluster,
-        incarnation,
-        taken_at,
-        secrets,
-        services,
-        nodes,
-        has_lost_autolock,
-    } = restored;
+    let app::RestoreSummary { cluster, incarnation, taken_at, secrets, services, nodes, .. } =
+        restored;
     console.line(&format!(
         "restored cluster {cluster} as of {}: incarnation {incarnation}, {}",
         time::rfc3339(taken_at.0),
         object_counts(secrets.len(), services, nodes)
     ))?;
     let mut start = format!("keyhole manager run --data-dir {}", data_dir.display());
-    if let (Some(key), Some(program)) = (&keys.autolock, &keys.config.unlock_with) {
+    if let Some(key) = &keys.autolock {
         let text = unlock_key_text(key.key()).map_err(Failure::new)?;
-        show_first_key(
-            console,
-            program,
-            std::str::from_utf8(text.as_slice()).map_err(Failure::new)?,
-        )?;
-        start += &format!(" --unlock-with {program}");
+        let text = std::str::from_utf8(text.as_slice()).map_err(Failure::new)?;
+        match &keys.config.unlock_with {
+            Some(program) => {
+                show_first_key(console, program, text)?;
+                start += &format!(" --unlock-with {program}");
+            }
+            None => print_key_instructions(console, text)?,
+        }
     } else if let Some(file) = &keys.config.kek_file {
         start += &format!(" --kek-file {}", file.display());
-    }
-    if has_lost_autolock {
-        console.warn(&format!(
-            "autolock is now off, so the key file {} decrypts the database. To turn it back \
-                 on, restore again with --unlock-with, or start the manager and run 'keyhole \
-                 cluster update --autolock=true'",
-            keys.config.kek().display()
-        ));
     }
     console.hint(&format!("Start it with: {start} --listen HOST:PORT"));
     Ok(())
@@ -165,6 +161,9 @@ async fn check(
         time::rfc3339(backup.taken_at.0),
         object_counts(backup.secrets.len(), backup.services, backup.nodes)
     ))?;
+    if backup.had_autolock {
+        console.line(app::AUTOLOCK_OPTIONS)?;
+    }
     match changes_since(&backup, global).await {
         Ok(newer) if newer.is_empty() => {
             console.line("no secret in the cluster is newer than the backup")
