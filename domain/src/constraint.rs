@@ -1,8 +1,8 @@
 //! Placement constraints say which nodes may run a service.
 //!
-//! A node gets only the secrets of services that it may run, so a stolen node reveals fewer secrets
-//! if the services have constraints.
+//! A node gets only the secrets of services that it may run, so a stolen node reveals only those.
 
+use std::collections::BTreeSet;
 use std::fmt;
 use std::str::FromStr;
 
@@ -46,7 +46,7 @@ impl Attribute {
 enum Comparison {
     Unequal,
     Equal,
-    /// The value is a list with commas. This needs cluster level 2.
+    /// The value is a list with commas.
     In,
 }
 
@@ -119,7 +119,54 @@ impl Constraint {
 
     /// Whether it requires a label or an id. A machine can choose neither.
     pub fn requires_label_or_id(&self) -> bool {
-        self.attribute != Attribute::Hostname && self.comparison != Comparison::Unequal
+        self.attribute != Attribute::Hostname && self.selects_machines()
+    }
+
+    /// Whether it says which machines are admitted. `!=` also admits every machine that joins later.
+    pub fn selects_machines(&self) -> bool {
+        self.comparison != Comparison::Unequal
+    }
+
+    /// Admits the nodes with these host names. `None` if there is none, or if a name has a comma.
+    pub fn for_hostnames<'a>(names: impl IntoIterator<Item = &'a str>) -> Option<Self> {
+        Self::one_of(Attribute::Hostname, names.into_iter().collect())
+    }
+
+    /// Admits these nodes. `None` if there is none.
+    pub fn for_ids<'a>(ids: impl IntoIterator<Item = &'a NodeId>) -> Option<Self> {
+        Self::one_of(Attribute::Id, ids.into_iter().map(NodeId::as_str).collect())
+    }
+
+    fn one_of(attribute: Attribute, values: BTreeSet<&str>) -> Option<Self> {
+        if values.is_empty() || values.iter().any(|value| value.contains(',')) {
+            return None;
+        }
+        let comparison = if values.len() == 1 { Comparison::Equal } else { Comparison::In };
+        Some(Self { attribute, comparison, value: Vec::from_iter(values).join(",") })
+    }
+
+    /// This constraint, but with the node's host name or id among its values. `None` unless it selects
+    /// machines by those.
+    pub fn admitting(&self, node: &NodeFacts<'_>) -> Option<Self> {
+        let own = match self.attribute {
+            Attribute::Id => node.id.as_str(),
+            Attribute::Hostname => node.hostname,
+            Attribute::Label(_) => return None,
+        };
+        if !self.selects_machines() {
+            return None;
+        }
+        Self::one_of(self.attribute.clone(), self.value.split(',').chain([own]).collect())
+    }
+
+    /// A label with which a node meets this constraint, as `KEY=VALUE`.
+    pub fn required_label(&self) -> Option<String> {
+        let Attribute::Label(key) = &self.attribute else { return None };
+        match self.comparison {
+            Comparison::Unequal => None,
+            Comparison::Equal => Some(format!("{key}={}", self.value)),
+            Comparison::In => Some(format!("{key}={}", self.value.split(',').next()?)),
+        }
     }
 
     /// Whether this constraint has a list of values.

@@ -55,7 +55,8 @@ pub use login_subject::LoginSubject;
 pub use mode::{FileMode, ModeError};
 pub use name::{
     DATABASE_ADMIN_LABEL, DOCKER_RECORD_LABEL, FOREGROUND_PREFIX, Labels, LabelsError, NameError,
-    OperatorName, PROJECT_LABEL, SERVICE_FILE_LABEL, SecretName, ServiceName, redact_secret_name,
+    OperatorName, PROJECT_LABEL, SERVICE_FILE_LABEL, SWARM_LABEL, SecretName, ServiceName,
+    redact_secret_name,
 };
 pub use on_rotate::{OnRotate, OnRotateError, SignalName};
 pub use pod::{KUBERNETES_NAME, Pod, PodPattern, PodPatternError};

@@ -105,6 +105,9 @@ macro_rules! names {
 /// The label with the name of a Compose project. Docker Compose gives it to all that it creates.
 pub const PROJECT_LABEL: &str = "com.docker.compose.project";
 
+/// The label with the name of a Swarm's service.
+pub const SWARM_LABEL: &str = "com.docker.swarm.service.name";
+
 /// The label of a service with the settings that `keyhole docker` manages, as JSON.
 pub const DOCKER_RECORD_LABEL: &str = "keyhole.docker";
 

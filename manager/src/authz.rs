@@ -227,6 +227,7 @@ pub mod act {
             RenewOperator "operator.renew",
             ListOperators "operator.ls",
             InspectOperator "operator.inspect",
+            SetOperatorEnd "operator.expiry",
             RemoveOperator "operator.rm",
             RotateStoreKeys "cluster.rotate-store-keys",
             Shred "cluster.shred",
@@ -307,17 +308,14 @@ impl AuthorizationGate {
         self.replica.read(|state| A::Subject::admit(&caller, state, A::ACT).is_err())
     }
 
-    /// Fails if the caller is an operator who was removed. Long-running calls check this
+    /// Fails if the caller is an operator whose access is over. Long-running calls check this
     /// periodically, and abort when it fails.
     pub(crate) fn check_still_operator(&self, by: &Actor) -> Result<(), Rejection> {
-        match by {
-            Actor::Operator { id, .. }
-                if !self.replica.read(|s| s.operators().contains_key(id)) =>
-            {
-                Err(Rejection::UnknownOperator { id: *id })
-            }
-            _ => Ok(()),
-        }
+        let Actor::Operator { id, .. } = *by else { return Ok(()) };
+        self.replica.read(|state| {
+            let operator = state.operators().get(&id).ok_or(Rejection::UnknownOperator { id })?;
+            operator.check_end(crate::clock::now())
+        })
     }
 
     /// Whether a node is still in the cluster. The stream to the node checks this after each

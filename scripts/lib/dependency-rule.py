@@ -84,7 +84,7 @@ LAYERS["rollout"] = [{"report"}, {"decisions"}, {"facts"}, {"observation", "stat
 LAYERS["cli"] = [{"main", "testing"}, {"parse"}, {"commands"}, {"options"}]
 
 # The modules of `keyhole docker`, the highest first.
-DOCKER = """client proxy compose database run launcher services secrets templates spec retire reconcile session
+DOCKER = """client proxy compose database run launcher services secrets templates retire reconcile machines spec session
 stack_templates replay dry_run plan record layout engine http program foreground args"""
 LAYERS["docker"] = [{module} for module in DOCKER.split()]
 

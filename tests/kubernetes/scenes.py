@@ -110,7 +110,7 @@ def joining(cluster: Cluster) -> None:
 
 
 def foreign_pods(cluster: Cluster) -> None:
-    cluster.run("kubectl create serviceaccount -n shop other; keyhole service create open --secret db_password")
+    cluster.run("kubectl create serviceaccount -n shop other; keyhole service create open --any-node --secret db_password")
     forged = volume("web", **{"csi.storage.k8s.io/serviceAccount.name": "web"})
     cluster.create_pod("other", serviceAccountName="other", volumes=[forged])
     cluster.create_pod("open", volumes=[volume("open")])

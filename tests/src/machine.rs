@@ -44,7 +44,7 @@ impl Machine {
     #[track_caller]
     pub fn service(&self, name: &str, grants: &[&str]) {
         let secrets = grants.iter().flat_map(|grant| ["--secret", grant]);
-        self.cluster.ok(["service", "create", name].into_iter().chain(secrets));
+        self.cluster.ok(["service", "create", "--any-node", name].into_iter().chain(secrets));
     }
 
     /// `keyhole service update`. The command returns before the node has the change, so the test

@@ -134,6 +134,7 @@ impl Operator {
             ..Default::default()
         });
         let request = v1::CreateServiceRequest {
+            any_node: Some(true),
             name: name.to_owned(),
             labels: Default::default(),
             grants: grants.collect(),

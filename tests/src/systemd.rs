@@ -160,7 +160,7 @@ impl Systemd {
         self.ok("keyhole manager run --init --listen 127.0.0.1:7070 2> /dev/null & keyhole cluster status --wait; kill $!; wait $!");
         self.ok("systemctl start keyhole-manager && keyhole cluster status --wait");
         self.ok(&format!("printf '{secret}' | keyhole secret create pw -"));
-        self.ok("keyhole service create web --secret pw");
+        self.ok("keyhole service create web --any-node --secret pw");
         self.ok("keyhole cluster join-token -q worker > /run/token");
         self.ok("printf 'KEYHOLE_NODE_RUN_JOIN=127.0.0.1:7070\\nKEYHOLE_NODE_RUN_TOKEN_FILE=/run/token\\n' >> /etc/default/keyhole");
         self.ok("systemctl start keyhole-credentials.socket");

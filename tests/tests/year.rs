@@ -14,6 +14,7 @@ mod guides;
 mod host;
 mod judge;
 mod login;
+mod open_services;
 mod plan;
 mod remains;
 mod single_server;

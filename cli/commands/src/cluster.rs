@@ -20,6 +20,7 @@ use keyhole_proto::v1;
 use keyhole_terminal::console::Console;
 use keyhole_terminal::failure::Failure;
 
+use crate::expiry::{self, Expiry};
 use crate::manager::admin::{STALE_TOKENS, warn_of_stale_tokens};
 use crate::operator;
 use backup::ClusterBackupArgs;
@@ -84,7 +85,6 @@ pub enum ClusterAdminCommand {
     UnlockKey(ClusterUnlockKeyArgs),
     /// Change settings of the cluster
     #[command(after_help = "Examples:\n  \
-        keyhole cluster update --unconstrained deny\n  \
         keyhole cluster update --quota 2GiB --cert-expiry 12h\n  \
         keyhole cluster update --autolock=true      # managers start locked\n  \
         keyhole cluster update --level 7            # end the hour for a downgrade")]
@@ -117,9 +117,9 @@ pub struct ClusterJoinTokenArgs {
     /// Replace the token; the old one stops working
     #[arg(long)]
     rotate: bool,
-    /// Print a token that expires after this time, such as 1h
-    #[arg(long, value_name = "TIME", value_parser = humantime::parse_duration)]
-    expiry: Option<std::time::Duration>,
+    /// Let the token expire after this time, or never [default: 1h for a manager, 1d for a node, never with --remove-after]
+    #[arg(long, value_name = "TIME")]
+    expiry: Option<Expiry>,
     /// Give nodes this label; they get only services that require one of their labels, or their id
     #[arg(long, value_name = "KEY=VALUE")]
     label: Vec<Label>,
@@ -182,12 +182,6 @@ impl ClusterJoinTokenArgs {
             Role::Node => v1::TokenRole::Worker,
             Role::Manager => v1::TokenRole::Manager,
         };
-        if self.expiry.is_some_and(|time| time.is_zero()) {
-            return Err(Failure::usage(
-                "--expiry must be greater than 0; use a duration such as 1h",
-            ));
-        }
-        let seconds = self.expiry.map_or(0, |time| time.as_secs().max(1));
         let remove_after_seconds =
             self.remove_after.map(|time| u32::try_from(time.as_secs())).transpose().map_err(
                 |_| Failure::usage("--remove-after is too long; leave it out to keep nodes"),
@@ -195,7 +189,8 @@ impl ClusterJoinTokenArgs {
         let request = v1::JoinTokenRequest {
             role: role.into(),
             rotate: self.rotate,
-            seconds,
+            seconds: self.expiry.and_then(Expiry::seconds).unwrap_or(0),
+            is_unlimited: self.expiry == Some(Expiry::Never),
             labels: labels::to_map(&self.label)?,
             remove_after_seconds,
         };
@@ -216,7 +211,7 @@ impl ClusterJoinTokenArgs {
         reply: v1::JoinTokenReply,
         console: &mut Console,
     ) -> Result<(), Failure> {
-        let v1::JoinTokenReply { token, address, .. } = reply;
+        let v1::JoinTokenReply { token, address, expires_at, .. } = reply;
         let (kind, command) = match self.role {
             Role::Node => {
                 ("node", "keyhole node run --data-dir /var/lib/keyhole/node --mount /run/secrets")
@@ -240,7 +235,14 @@ impl ClusterJoinTokenArgs {
              The token is needed once; remove the file when the {kind} has joined.\n\n\
              If Keyhole was installed from its package, this command is enough. It asks for the token:\n\n    \
              keyhole cluster join {option}{address}\n"
-        ))
+        ))?;
+        if expires_at != 0 {
+            console.line(&format!(
+                "\nThe token expires on {}.",
+                expiry::describe(expires_at, console.now())
+            ))?;
+        }
+        Ok(())
     }
 }
 

@@ -7,6 +7,7 @@ mod audit;
 pub mod cluster;
 mod context;
 pub mod decoders;
+mod expiry;
 mod login;
 mod manager;
 mod node;

@@ -18,7 +18,7 @@ use keyhole_client::options::global::GlobalOptions;
 use keyhole_proto::v1;
 use keyhole_terminal::console::{Console, for_each};
 use keyhole_terminal::failure::Failure;
-use keyhole_terminal::prompt::{confirm, send_confirmed};
+use keyhole_terminal::prompt::confirm;
 use keyhole_terminal::render::datum::Datum;
 use keyhole_terminal::render::filter::{Filter, FilterSubject};
 use keyhole_terminal::render::inspect::{InspectFormat, InspectOptions, pretty_lines};
@@ -26,6 +26,12 @@ use keyhole_terminal::render::listing::{Columns, ListOptions, Listing, cell};
 use keyhole_terminal::text::{natural, time};
 use keyhole_terminal::value;
 use keyhole_wire::tls::certificate::key_and_csr;
+
+use crate::expiry::{self, Expiry};
+
+/// An operator that is not used for this long loses its access.
+const CERTIFICATE_SECONDS: u64 = 90 * 24 * 3600;
+const MAX_CERTIFICATE_SECONDS: u64 = 366 * 24 * 3600;
 
 static COLUMNS: Columns = Columns {
     headings: &[
@@ -35,9 +41,10 @@ static COLUMNS: Columns = Columns {
         ("Secrets", "SECRETS"),
         ("Services", "SERVICES"),
         ("Expires", "EXPIRES"),
+        ("Ends", "ACCESS ENDS"),
         ("CreatedAt", "CREATED"),
     ],
-    table: &["ID", "Name", "Role", "Secrets", "Services", "Expires"],
+    table: &["ID", "Name", "Role", "Secrets", "Services", "Expires", "Ends"],
     filters: &["id", "name", "names", "role"],
 };
 
@@ -54,8 +61,9 @@ pub enum OperatorCommand {
         Send the file to the operator over a private channel; the key in it is stored nowhere else. To import \
         it: keyhole context create NAME --from FILE")]
     Create(Box<OperatorCreateArgs>),
-    /// Change an operator for logins or pods, and end its sessions
+    /// Move the end of an operator's access, or change one for logins or pods and end its sessions
     #[command(after_help = "Examples:\n  \
+        keyhole operator update ann --expiry 30d\n  \
         keyhole operator update ops                         # only ends the sessions\n  \
         keyhole operator update ops --claim groups=platform\n\n\
         A given option replaces all its earlier values, and the others stay. --issuer begins a new rule.")]
@@ -133,14 +141,14 @@ pub struct OperatorCreateArgs {
     /// For the role backup: allow only backups for this age recipient; can be repeated
     #[arg(long, value_name = "AGE1...")]
     recipient: Vec<String>,
-    /// Lifetime of the certificates: 90d, 12h
-    #[arg(long, value_name = "TIME", default_value = "90d", value_parser = humantime::parse_duration)]
-    expiry: Duration,
+    /// End the access after this time, such as 30d [default: never, while it is used within 90 days]
+    #[arg(long, value_name = "TIME")]
+    expiry: Option<Expiry>,
     /// New file for the certificate and key; - for standard output
     #[arg(long, value_name = "FILE", required_unless_present_any = ["pods", "issuer"])]
     out: Option<PathBuf>,
     /// Let the pods of this service account log in with their tokens, instead of a key
-    #[arg(long, value_name = "NAMESPACE/ACCOUNT", conflicts_with_all = ["out", "expiry"])]
+    #[arg(long, value_name = "NAMESPACE/ACCOUNT", conflicts_with = "out")]
     pods: Option<String>,
     #[command(flatten)]
     login: issuer::IssuerOptions,
@@ -188,21 +196,25 @@ impl OperatorCreateArgs {
     async fn run(self, global: &GlobalOptions, console: &mut Console) -> Result<(), Failure> {
         value::protect_process()?;
         let mut manager = ManagerClient::connect(global).await?;
+        let access_seconds = self.expiry.and_then(Expiry::seconds);
         let mut request = v1::CreateOperatorRequest {
             name: self.name.clone(),
             role: self.role.to_proto().into(),
             secrets: self.secrets,
             services: self.services,
-            seconds: self.expiry.as_secs(),
+            // A pipeline's stored file is never renewed, so its certificate should last until the end.
+            seconds: access_seconds
+                .unwrap_or(0)
+                .clamp(CERTIFICATE_SECONDS, MAX_CERTIFICATE_SECONDS),
+            access_seconds,
             csr: Default::default(),
             pods: self.pods,
             login: self.login.applied_to(None)?,
             replaces: None,
-            ask: false,
             recipients: self.recipient,
         };
         let Some(out) = self.out else {
-            return create_without_key(&mut manager, request, false, console).await;
+            return create_without_key(&mut manager, request, console).await;
         };
 
         let is_piped = out.as_os_str() == "-";
@@ -223,6 +235,7 @@ impl OperatorCreateArgs {
             .map_err(failure_about(&self.name))?
             .into_inner();
 
+        note_end(created.operator.as_ref(), console);
         let bundle = CredentialBundle::new(&created, &key);
         let Some(mut file) = file else { return console.print(&bundle.to_text()?) };
         file.write(&bundle).map_err(|failure| {
@@ -246,19 +259,24 @@ impl OperatorCreateArgs {
 async fn create_without_key(
     manager: &mut ManagerClient,
     request: v1::CreateOperatorRequest,
-    asks_nothing: bool,
     console: &mut Console,
 ) -> Result<(), Failure> {
-    let send = async |ask| {
-        let created =
-            manager.api.create_operator(v1::CreateOperatorRequest { ask, ..request.clone() });
-        created.await.map_err(failure_about(&request.name))
-    };
-    let created = send_confirmed(console, asks_nothing, send).await?;
+    let name = request.name.clone();
+    let created = manager.api.create_operator(request).await.map_err(failure_about(&name))?;
     if let Some(warning) = &created.get_ref().warning {
         console.warn(warning);
     }
+    note_end(created.get_ref().operator.as_ref(), console);
     console.line(&created.into_inner().operator.unwrap_or_default().id)
+}
+
+fn note_end(operator: Option<&v1::OperatorInfo>, console: &mut Console) {
+    if let Some(v1::OperatorInfo { name, ends_at: Some(end), .. }) = operator {
+        console.note(&format!(
+            "The access of {name} ends on {}.",
+            expiry::describe(*end, console.now())
+        ));
+    }
 }
 
 async fn renew(global: &GlobalOptions, console: &mut Console) -> Result<(), Failure> {
@@ -339,12 +357,13 @@ fn row(operator: &v1::OperatorInfo, now: u64) -> Datum {
         ("Services", cell(&patterns(&operator.services))),
         (
             "Expires",
-            if operator.pods.is_some() || operator.login.is_some() {
+            if operator.ends_at.is_none() && (operator.pods.is_some() || operator.login.is_some()) {
                 "Never".into()
             } else {
                 time::until(operator.expires_at, now).into()
             },
         ),
+        ("Ends", operator.ends_at.map_or("Never".to_owned(), |end| time::until(end, now)).into()),
         ("CreatedAt", time::ago(operator.created_at, now).into()),
     ])
 }
@@ -373,6 +392,7 @@ fn datum(operator: &v1::OperatorInfo) -> Datum {
         ("Services", list(&operator.services)),
         ("CreatedAt", Datum::time(operator.created_at)),
         ("ExpiresAt", Datum::time(operator.expires_at)),
+        ("EndsAt", operator.ends_at.map_or(Datum::Null, Datum::time)),
         ("CertificateSeconds", operator.seconds.into()),
         ("Recipients", list(&operator.recipients)),
         ("Pods", list(operator.pods.as_slice())),
@@ -391,6 +411,10 @@ fn pretty(operator: &v1::OperatorInfo, now: u64) -> String {
         ("Secrets", patterns(&operator.secrets)),
         ("Services", patterns(&operator.services)),
         ("Created at", time::rfc3339(operator.created_at)),
+        (
+            "Access ends",
+            operator.ends_at.map_or("never".to_owned(), |end| expiry::describe(end, now)),
+        ),
         ("Certificates", format!("valid for {}", humantime::format_duration(lifetime))),
         match (&operator.pods, issuer::settings(operator)) {
             (Some(pods), _) => ("Pods", pods.clone()),

@@ -35,7 +35,7 @@ pub enum ServiceCommand {
     #[command(after_help = "Examples:\n  \
         keyhole service update web --secret-add source=api_key,mode=0400\n  \
         keyhole service update web --secret-rm api_key\n  \
-        keyhole service update web --constraint-add node.hostname!=test1\n  \
+        keyhole service update web --node-add web-2\n  \
         keyhole service update web --label-add tier=front --label-rm old")]
     Update(change::ServiceUpdateArgs),
     /// Create and update services from a file, atomically

@@ -31,6 +31,7 @@ use crate::proxy::Proxy;
 use crate::replay::ReplayedFiles;
 use crate::retire;
 use crate::run::{self, RunSecrets};
+use crate::services;
 use crate::session::DockerSession;
 
 /// Variables that say where the engine is, or how to connect to it.
@@ -68,6 +69,12 @@ pub async fn serve(socket: &Path, global: &GlobalOptions) -> Result<(), Failure>
     removed.map_err(|error| {
         Failure::new(format!("cannot remove the socket {}: {error}", socket.display()))
     })
+}
+
+/// Runs `keyhole docker admit`, and returns a line for each service.
+pub async fn admit(global: &GlobalOptions) -> Result<Vec<String>, Failure> {
+    let engine = DockerEngine::find(&DockerArgs::default()).await?;
+    services::admit_machines(&DockerSession::new(engine, global)).await
 }
 
 /// For `keyhole secret rm`: takes a secret from this machine's projects that have no container any more.

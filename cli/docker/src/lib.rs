@@ -11,9 +11,10 @@
 //! - `plan`: the rules, as one function without I/O
 //! - `dry_run` and `replay`: a first run of `stack deploy`, which changes nothing
 //! - `stack_templates` and `session`: what the requests of one command share
+//! - `spec` and `machines`: what a Swarm's service asks for, and the nodes of an engine or a Swarm
 //! - `reconcile`: executes a plan
 //! - `retire`: removes what no container uses any more
-//! - `spec`, `templates`, `secrets` and `services`: the requests about a Swarm
+//! - `templates`, `secrets` and `services`: the requests about a Swarm
 //! - `launcher`: gives containers their variables
 //! - `run`: single containers with `--secret`
 //! - `database`: sets up the rotator for a project's database
@@ -31,6 +32,7 @@ mod foreground;
 mod http;
 mod launcher;
 mod layout;
+mod machines;
 mod plan;
 mod program;
 mod proxy;
@@ -46,8 +48,9 @@ mod spec;
 mod stack_templates;
 mod templates;
 
-pub use client::{release_secret, run, serve};
+pub use client::{admit, release_secret, run, serve};
 pub use compose::decoders;
+pub use machines::is_in_swarm;
 
 /// The launcher, as `build.rs` has linked it.
 pub static LAUNCHER_EXECUTABLE: &[u8] = include_bytes!(concat!(env!("OUT_DIR"), "/keyhole-launch"));

@@ -19,9 +19,8 @@ use tonic::{Code, Response, Status};
 
 use crate::http::{items, refused, text};
 use crate::layout::is_volume_of;
-use crate::plan::{
-    self, ClusterFacts, DockerRequest, EngineMachine, FILE_LABEL, Owner, PROJECT_LABEL, PlanStep,
-};
+use crate::machines;
+use crate::plan::{self, ClusterFacts, DockerRequest, FILE_LABEL, Owner, PROJECT_LABEL, PlanStep};
 use crate::record::WantedFile;
 use crate::session::DockerSession;
 
@@ -93,19 +92,19 @@ impl<'a> Reconciler<'a> {
     /// Connects for a project, which runs on the machine of the engine.
     pub(crate) async fn for_project(session: &'a DockerSession) -> Result<Self, Failure> {
         let mut this = Self::connect(session).await?;
-        let info = session.engine.get("/info").await?.unwrap_or_default();
-        let name = text(&info["Name"]);
-        let nodes =
-            this.manager.api.list_nodes(v1::ListNodesRequest::default()).await?.into_inner().nodes;
-        // Only Podman reports a version of Buildah.
-        let is_podman = !info["BuildahVersion"].is_null();
-        this.facts.machine = EngineMachine {
-            name: name.to_owned(),
-            node: matching_node(name, nodes.iter().map(|node| node.hostname.as_str())),
-            all_nodes: nodes,
-            shares_tasks: is_podman,
-        };
+        this.facts.machine = machines::of_engine(session, &mut this.manager).await?;
         Ok(this)
+    }
+
+    /// Looks up the machines for the next request, which is about this service of the Swarm.
+    pub(crate) async fn find_swarm_machines(
+        &mut self,
+        name: &str,
+        spec: &serde_json::Value,
+    ) -> Result<(), Failure> {
+        self.facts.swarm_machines =
+            machines::of_swarm_service(self.session, &mut self.manager, name, spec).await?;
+        Ok(())
     }
 
     pub(crate) fn can_retain(&self) -> bool {
@@ -560,34 +559,9 @@ fn if_found<T>(response: Result<Response<T>, Status>) -> Result<Option<T>, Statu
     }
 }
 
-/// Matches an engine's host name to a node's. One of the two may omit the domain, if that is unambiguous.
-fn matching_node<'n>(engine: &str, nodes: impl Iterator<Item = &'n str>) -> Option<String> {
-    let engine = engine.to_ascii_lowercase();
-    let nodes: BTreeSet<String> = nodes.map(str::to_ascii_lowercase).collect();
-    let is_short_for = |short: &str, long: &str| long.split('.').next() == Some(short);
-    let mut similar =
-        nodes.iter().filter(|node| is_short_for(node, &engine) || is_short_for(&engine, node));
-    let unambiguous = match (similar.next(), similar.next()) {
-        (Some(only), None) => Some(only),
-        _ => None,
-    };
-    // The name goes into a constraint, in which commas separate host names.
-    nodes.get(&engine).or(unambiguous).filter(|name| !name.contains(',')).cloned()
-}
-
 #[cfg(test)]
 mod tests {
     use super::*;
-
-    #[test]
-    fn an_engine_finds_its_node_with_or_without_the_domain() {
-        let nodes = ["web", "DB.example.org", "app.eu", "app.us"];
-        let found = |engine| matching_node(engine, nodes.into_iter());
-        assert_eq!(found("web.example.org").as_deref(), Some("web"));
-        assert_eq!(found("db").as_deref(), Some("db.example.org"));
-        assert_eq!(found("app.us").as_deref(), Some("app.us"));
-        assert_eq!([found("app"), found("db.other.org"), found("")], [None, None, None]);
-    }
 
     #[test]
     fn only_a_dry_run_without_a_warning_or_fault_passes_the_window_check() {

@@ -100,8 +100,9 @@ pub(crate) async fn create(session: &DockerSession, request: Request) -> Result<
         // The engine refuses the request, and the other service keeps its secrets.
         return session.forward(for_engine).await;
     }
+    reconciler.find_swarm_machines(&name, &wanted.spec).await?;
     let request = wanted.request(&name, None, ContainerStage::Replacing)?;
-    change_both(session, reconciler, request, for_engine, warnings(&name, &wanted, None)).await
+    change_both(session, reconciler, request, for_engine, Vec::new()).await
 }
 
 /// Changes a service, or rolls it back.
@@ -127,12 +128,13 @@ pub(crate) async fn update(
     let _guard = session.change_lock.lock().await;
     let mut reconciler = Reconciler::connect(session).await?;
     resolve_secrets(session, &mut reconciler, next).await?;
+    reconciler.find_swarm_machines(old.name(), &next.spec).await?;
     let request = next.request(
         old.name(),
         Some(old.record().unwrap_or_default()),
         ContainerStage::Replacing,
     )?;
-    let warnings = warnings(old.name(), next, Some(&old));
+    let warnings = warnings(next, &old);
     if !is_rollback {
         session.may_roll_back.lock().await.insert(text(&service["ID"]).to_owned());
     }
@@ -209,23 +211,11 @@ fn references_secret(config: &Value) -> bool {
     !config["Templating"].is_null() && tokens.any(|token| token == "secret")
 }
 
-/// The warnings that Docker's client shows when a service's secrets or constraints change.
-fn warnings(name: &str, next: &SwarmSpec, old: Option<&SwarmSpec>) -> Vec<String> {
+/// The warnings that Docker's client shows when a service's secrets change.
+fn warnings(next: &SwarmSpec, old: &SwarmSpec) -> Vec<String> {
+    let name = old.name();
     let mut warnings = Vec::new();
-    let secrets_changed = old.is_some_and(|old| old.secrets != next.secrets);
-    let unsupported = spec::unsupported_constraints(&next.spec);
-    if !unsupported.is_empty()
-        && (secrets_changed
-            || old.is_none_or(|old| spec::unsupported_constraints(&old.spec) != unsupported))
-    {
-        warnings.push(format!(
-            "Keyhole enforces only Swarm's host name constraints, not {}, so any node can read \
-             the secrets of {name}. Restrict the service with 'keyhole service update {name} \
-             --constraint-add node.labels.KEY==VALUE'",
-            unsupported.join(" and ")
-        ));
-    }
-    if secrets_changed && next.spec["UpdateConfig"]["FailureAction"] == "rollback" {
+    if old.secrets != next.secrets && next.spec["UpdateConfig"]["FailureAction"] == "rollback" {
         warnings.push(format!(
             "If Swarm rolls {name} back automatically, the restarted containers may still get the \
              new secrets. In that case, run 'keyhole docker service update --force {name}'"
@@ -340,10 +330,39 @@ async fn sync_from_engine(session: &DockerSession, last: &SwarmSpec) -> Result<(
     }
     if let Some(mut service) = service {
         let current = SwarmSpec::new(service["Spec"].take());
+        reconciler.find_swarm_machines(name, &current.spec).await?;
         let request = current.request(name, last.record().ok(), ContainerStage::Replaced)?;
         reconciler.reconcile(&request, &SecretValues::new()).await?;
     }
     Ok(())
+}
+
+/// Gives each service with secrets the Swarm's present machines, and restarts nothing. Returns a line
+/// for each service.
+pub(crate) async fn admit_machines(session: &DockerSession) -> Result<Vec<String>, Failure> {
+    let services = session.engine.get("/services").await?.unwrap_or_default();
+    let mut reconciler = Reconciler::connect(session).await?;
+    let mut lines = Vec::new();
+    for service in items(&services) {
+        let current = SwarmSpec::new(service["Spec"].clone());
+        let name = current.name();
+        // The others have Swarm's own secrets, or none.
+        if current.secrets.is_empty() || reconciler.service(name).await?.is_none() {
+            continue;
+        }
+        reconciler.find_swarm_machines(name, &current.spec).await?;
+        let request = current.request(name, None, ContainerStage::Replaced)?;
+        reconciler.reconcile(&request, &SecretValues::new()).await?;
+        let found = reconciler.service(name).await?.unwrap_or_default();
+        let is_renewed =
+            ServiceRecord::from_service(&found).is_some_and(|own| !own.constraints.is_empty());
+        let spec = found.spec.unwrap_or_default();
+        let machines =
+            if spec.any_node { "any node".to_owned() } else { spec.constraints.join(", ") };
+        let remark = if is_renewed { "" } else { " (unchanged, because an operator has set that)" };
+        lines.push(format!("{name}: {machines}{remark}"));
+    }
+    Ok(lines)
 }
 
 /// Whether a task may still have a container that runs.
@@ -358,18 +377,6 @@ mod tests {
     use serde_json::json;
 
     use super::*;
-
-    #[test]
-    fn only_new_foreign_constraints_give_a_warning() {
-        let spec = |text: &str| {
-            SwarmSpec::new(json!({"TaskTemplate": {"Placement": {"Constraints": [text]}}}))
-        };
-        let foreign = spec("node.role==manager");
-        assert!(warnings("web", &spec("node.hostname==a"), None).is_empty());
-        assert!(warnings("web", &foreign, Some(&foreign)).is_empty());
-        let warning = warnings("web", &foreign, None).remove(0);
-        assert!(warning.contains("node.role==manager"), "{warning}");
-    }
 
     #[test]
     fn only_a_template_with_the_function_secret_asks_for_one() {

@@ -137,9 +137,35 @@ pub(crate) fn record(spec: &Value, secrets: &[Value]) -> Result<ServiceRecord, F
     })
 }
 
-/// The constraints of a service that mean nothing to Keyhole.
-pub(crate) fn unsupported_constraints(spec: &Value) -> Vec<&str> {
-    constraints(spec).filter(|text| hostname_constraint(text).is_none()).collect()
+/// Whether the constraints of a service let the Swarm schedule it on this node of its own. The rules are
+/// those of SwarmKit: case never matters, and a missing label is empty.
+pub(crate) fn may_run_on(spec: &Value, node: &Value) -> bool {
+    constraints(spec).all(|constraint| {
+        let (key, wanted, is_equal) =
+            match (constraint.split_once("=="), constraint.split_once("!=")) {
+                (Some((key, value)), _) => (key.trim(), value.trim(), true),
+                (None, Some((key, value))) => (key.trim(), value.trim(), false),
+                (None, None) => return true,
+            };
+        let description = &node["Description"];
+        let label = |prefix: &str| key.get(prefix.len()..).unwrap_or_default();
+        let actual = match key.to_ascii_lowercase().as_str() {
+            "node.id" => &node["ID"],
+            "node.hostname" => &description["Hostname"],
+            "node.role" => &node["Spec"]["Role"],
+            "node.platform.os" => &description["Platform"]["OS"],
+            "node.platform.arch" => &description["Platform"]["Architecture"],
+            key if key.starts_with("node.labels.") => {
+                &node["Spec"]["Labels"][label("node.labels.")]
+            }
+            key if key.starts_with("engine.labels.") => {
+                &description["Engine"]["Labels"][label("engine.labels.")]
+            }
+            // Only the Swarm can judge the others.
+            _ => return true,
+        };
+        text(actual).eq_ignore_ascii_case(wanted) == is_equal
+    })
 }
 
 fn constraints(spec: &Value) -> impl Iterator<Item = &str> {
@@ -238,6 +264,28 @@ mod tests {
         let constraints = ["node.hostname == a", "node.labels.disk==ssd", "node.role==manager"];
         let spec = json!({"TaskTemplate": {"Placement": {"Constraints": constraints}}});
         assert_eq!(record(&spec, &[]).unwrap().constraints, ["node.hostname==a"]);
-        assert_eq!(unsupported_constraints(&spec), constraints[1..]);
+    }
+
+    #[test]
+    fn a_placement_is_judged_as_in_swarm() {
+        let node = json!({
+            "ID": "abc",
+            "Spec": {"Role": "worker", "Labels": {"Disk": "SSD"}},
+            "Description": {"Hostname": "a", "Platform": {"OS": "linux"}, "Engine": {"Labels": {"os": "debian"}}},
+        });
+        for (constraint, is_met) in [
+            ("node.role == manager", false),
+            ("Node.Role!=manager", true),
+            ("node.labels.Disk==ssd", true),
+            ("node.labels.disk==ssd", false),
+            ("node.labels.zone!=eu", true),
+            ("engine.labels.os==debian", true),
+            ("node.platform.os==windows", false),
+            ("node.id==abc", true),
+            ("node.hostname!=A", false),
+        ] {
+            let spec = json!({"TaskTemplate": {"Placement": {"Constraints": [constraint]}}});
+            assert_eq!(may_run_on(&spec, &node), is_met, "{constraint}");
+        }
     }
 }

@@ -5,6 +5,7 @@ use std::path::PathBuf;
 
 use clap::{Args, Subcommand};
 use keyhole_client::options::global::GlobalOptions;
+use keyhole_terminal::console::Console;
 use keyhole_terminal::failure::Failure;
 use keyhole_terminal::value;
 
@@ -23,13 +24,13 @@ pub(crate) const EXAMPLES: &str = "Examples:\n  \
 #[command(args_conflicts_with_subcommands = true, disable_help_flag = true)]
 pub(crate) struct DockerArgs {
     #[command(subcommand)]
-    serve: Option<DockerCommand>,
+    command: Option<DockerCommand>,
     /// Arguments of the docker command
     #[arg(trailing_var_arg = true, allow_hyphen_values = true, value_name = "ARGS")]
     arguments: Vec<OsString>,
 }
 
-/// The command below `keyhole docker` that Docker does not have.
+/// The commands below `keyhole docker` that Docker does not have.
 #[derive(Debug, Subcommand)]
 pub(crate) enum DockerCommand {
     /// Serve a Docker-compatible API socket that uses Keyhole's secrets
@@ -37,6 +38,11 @@ pub(crate) enum DockerCommand {
         keyhole docker serve --socket /run/keyhole/docker.sock\n  \
         DOCKER_HOST=unix:///run/keyhole/docker.sock terraform apply")]
     Serve(DockerServeArgs),
+    /// Admit the Swarm's present machines to its services, as a deployment does
+    #[command(after_help = "Examples:\n  \
+        keyhole docker admit\n\n\
+        Run it on a manager of the Swarm after you have added or labelled a machine. It restarts nothing.")]
+    Admit,
 }
 
 /// Arguments of `keyhole docker serve`.
@@ -50,8 +56,12 @@ pub(crate) struct DockerServeArgs {
 impl DockerArgs {
     pub(crate) async fn run(self, global: &GlobalOptions) -> Result<(), Failure> {
         value::protect_process()?;
-        match self.serve {
+        match self.command {
             Some(DockerCommand::Serve(serve)) => keyhole_docker::serve(&serve.socket, global).await,
+            Some(DockerCommand::Admit) => {
+                let lines = keyhole_docker::admit(global).await?;
+                lines.iter().try_for_each(|line| Console::stdio().line(line))
+            }
             None => keyhole_docker::run(self.arguments, global).await,
         }
     }
@@ -65,7 +75,7 @@ pub(crate) fn insert_separator(
 ) -> Vec<OsString> {
     let command = command_index(&argv).filter(|index| argv[*index] == "docker");
     if let Some(index) = command
-        && argv.get(index + 1).is_none_or(|next| next != "serve")
+        && argv.get(index + 1).is_none_or(|next| next != "serve" && next != "admit")
     {
         argv.insert(index + 1, "--".into());
     }

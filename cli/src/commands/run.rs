@@ -231,12 +231,7 @@ fn add_remedy(failure: Failure) -> Failure {
     if failure.grpc_code() != Some(tonic::Code::FailedPrecondition) {
         return failure;
     }
-    let lines = [
-        "to list services and their constraints: keyhole service ls",
-        "to change a constraint: keyhole service update --constraint-rm OLD --constraint-add NEW \
-         SERVICE",
-    ];
-    failure.with_details(lines.map(str::to_owned))
+    failure.with_details(["to list services and their constraints: keyhole service ls".to_owned()])
 }
 
 fn remove_task(runtime: &Runtime, node: &mut ControlClient<Channel>, task: &v1::NodeTask) {

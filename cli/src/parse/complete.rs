@@ -128,7 +128,7 @@ fn kind(verb: &str, id: &str) -> Option<NameKind> {
         ("secret rotate" | "secret apply", "what") => NameKind::Rotation,
         (_, "secret" | "secrets" | "secret_add" | "secret_rm") => NameKind::Secret,
         (_, "service" | "services") => NameKind::Service,
-        (_, "node" | "nodes") => NameKind::Node,
+        (_, "node" | "nodes" | "node_add") => NameKind::Node,
         (_, "manager" | "managers") => NameKind::Manager,
         (_, "tasks") => NameKind::Task,
         (_, "operators") | ("login", "operator") => NameKind::Operator,

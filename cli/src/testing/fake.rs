@@ -103,6 +103,7 @@ fn operator(letter: char, name: &str) -> OperatorInfo {
         recipients: Vec::new(),
         pods: None,
         login: None,
+        ends_at: None,
     }
 }
 
@@ -159,6 +160,7 @@ fn service(constraints: &[&str]) -> ServiceInfo {
         updated_at: BASE_TIME,
         index: 14,
         spec: Some(SpecInfo {
+            any_node: false,
             labels: labels(&[("tier", "front")]),
             grants: vec![grant],
             constraints: constraints.iter().map(|c| (*c).to_owned()).collect(),
@@ -493,6 +495,7 @@ impl Operator for FakeManager {
             request.name, request.grants, request.constraints
         ));
         Ok(Response::new(ServiceChanged {
+            added_constraint: Default::default(),
             id: id('s'),
             name: request.name,
             revision: None,
@@ -665,6 +668,13 @@ impl Operator for FakeManager {
             "none" => Err(Status::not_found("operator none not found")),
             name => Ok(Response::new(operator('o', name))),
         }
+    }
+
+    async fn set_operator_end(
+        &self,
+        request: Request<SetOperatorEndRequest>,
+    ) -> RpcResult<OperatorInfo> {
+        Ok(Response::new(operator('o', &request.into_inner().operator)))
     }
 
     async fn remove_operator(&self, request: Request<ObjectRequest>) -> RpcResult<Removed> {

@@ -237,14 +237,14 @@ fn services_are_created_listed_and_updated() {
 }
 
 #[test]
-fn a_service_is_inspected_with_its_grants_and_a_warning() {
+fn a_service_is_inspected_with_its_grants() {
     let ran = keyhole(&["service", "inspect", "--format", "{{json .Spec.Secrets}}", "web"]);
     assert_eq!(
         ran.out,
         "[{\"File\":{\"Name\":\"db/password\",\"UID\":\"33\",\"GID\":\"33\",\"Mode\":256},\
          \"SecretID\":\"aaaaaaaaaaaaaaaaaaaaaaaaa\",\"SecretName\":\"db10\",\"PinnedVersion\":1,\"GrantID\":7,\"Reads\":\"once\",\"WindowSeconds\":0}]\n"
     );
-    assert!(ran.err.contains("any node may run it"), "{}", ran.err);
+    assert_eq!(ran.err, "");
     let ran = keyhole(&["service", "inspect", "--pretty", "web"]);
     assert!(
         ran.out

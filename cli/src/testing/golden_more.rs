@@ -316,9 +316,9 @@ fn operators_are_listed_shown_and_removed() {
     assert_eq!(
         out(&["operator", "ls"]),
         format!(
-            "ID                          NAME      ROLE      SECRETS    SERVICES   EXPIRES\n\
-             {O}   root2     writer    web-*,db   web        in 24 hours\n\
-             {P}   root10    admin     *          *          in 24 hours\n"
+            "ID                          NAME      ROLE      SECRETS    SERVICES   EXPIRES       ACCESS ENDS\n\
+             {O}   root2     writer    web-*,db   web        in 24 hours   Never\n\
+             {P}   root10    admin     *          *          in 24 hours   Never\n"
         )
     );
     assert_eq!(out(&["operator", "ls", "-q", "-f", "role=admin"]), format!("{P}\n"));
@@ -327,14 +327,14 @@ fn operators_are_listed_shown_and_removed() {
         format!(
             "[{{\"ID\":\"{O}\",\"Name\":\"ann\",\"Role\":\"writer\",\"Secrets\":[\"web-*\",\"db\"],\"Services\":[\"web\"],\
              \"CreatedAt\":\"2023-11-14T22:13:20.000000000Z\",\"ExpiresAt\":\"2023-11-15T22:13:20.000000000Z\",\
-             \"CertificateSeconds\":86400,\"Recipients\":[],\"Pods\":[],\"Issuer\":\"\",\"Audience\":\"\",\"Claims\":[]}}]\n"
+             \"EndsAt\":null,\"CertificateSeconds\":86400,\"Recipients\":[],\"Pods\":[],\"Issuer\":\"\",\"Audience\":\"\",\"Claims\":[]}}]\n"
         )
     );
     assert_eq!(
         out(&["operator", "inspect", "--pretty", "ann"]),
         format!(
             "ID:            {O}\nName:          ann\nRole:          writer\nSecrets:       web-*,db\n\
-             Services:      web\nCreated at:    2023-11-14T22:13:20.000000000Z\nCertificates:  valid for 1day\n\
+             Services:      web\nCreated at:    2023-11-14T22:13:20.000000000Z\nAccess ends:   never\nCertificates:  valid for 1day\n\
              Newest:        expires in 24 hours\n"
         )
     );

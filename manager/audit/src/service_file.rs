@@ -1,6 +1,7 @@
 //! Compares a service file with the cluster. Differences are described as in the audit log.
 
-use keyhole_domain::{FailureAction, SERVICE_FILE_LABEL, ServiceId, ServiceName};
+use keyhole_domain::{FailureAction, SERVICE_FILE_LABEL, ServiceId, ServiceName, shell_quote};
+use keyhole_state::plan::placement::{keep_machines, place_new};
 use keyhole_state::plan::service_spec::ServiceArgs;
 use keyhole_state::plan::service_warnings::constraint_warnings;
 use keyhole_state::{LookupIntent, ScopedState, Service, ServiceChange, ServiceRequest};
@@ -112,7 +113,27 @@ impl ServiceFile<'_> {
             args.update.failure_action.get_or_insert(FailureAction::Pause);
         }
 
-        let (spec, new_fields) = resolve_spec(scoped, index, &args)?;
+        let (mut spec, new_fields) = resolve_spec(scoped, index, &args)?;
+        let mut kept_pods = None;
+        match existing {
+            Some(stored) if !spec.is_placed() && args.any_node.is_none() => {
+                keep_machines(&mut spec, &stored.spec);
+                kept_pods = spec.pods.first().map(|pods| {
+                    format!(
+                        "the file does not say where service {name} runs, so it keeps its pods; to revoke \
+                         them, run: keyhole service update --pods-rm {} {name}",
+                        shell_quote(&pods.to_string())
+                    )
+                });
+            }
+            _ => {
+                place_new(scoped.state, &name, &mut spec).map_err(|error| {
+                    let keys =
+                        "in a file, the keys are 'constraints', 'pods' and 'any-node = true'";
+                    FileError::new(index, format!("{error}; {keys}"))
+                })?;
+            }
+        }
         let (id, expected) = match existing {
             Some(service) => (service.id, service.index),
             None => (new_id().map_err(|error| FileError::new(index, error))?, 0),
@@ -143,7 +164,8 @@ impl ServiceFile<'_> {
             Some(_) if differences.is_empty() => DiffKind::Unchanged,
             Some(_) => DiffKind::Updated,
         };
-        let warnings = if differences.is_empty() { Vec::new() } else { warnings };
+        let mut warnings = if differences.is_empty() { Vec::new() } else { warnings };
+        warnings.extend(kept_pods);
         Ok((change, ServiceDiff { name, kind, differences, warnings }))
     }
 }
@@ -193,6 +215,8 @@ fn plan_removal(service: &Service) -> (ServiceChange, ServiceDiff) {
 
 #[cfg(test)]
 mod tests {
+    use std::sync::LazyLock;
+
     use keyhole_state::plan::service_spec::GrantArgs;
     use keyhole_state::{Command, Scope, State};
 
@@ -201,11 +225,14 @@ mod tests {
     use keyhole_domain::OnRotate;
     use keyhole_state::fixture::{apply, init_cluster, state_with_secret};
 
+    static CONSTRAINTS: LazyLock<[String; 1]> = LazyLock::new(|| ["node.hostname==a".to_owned()]);
+
     fn file<'a>(owner: &'a str, names: &[&'a str]) -> ServiceFile<'a> {
         let services = names.iter().map(|name| ServiceArgs {
             name,
             labels: [(SERVICE_FILE_LABEL.to_owned(), owner.to_owned())].into(),
             grants: vec![GrantArgs { source: "db", mode: 0o444, ..Default::default() }],
+            constraints: &*CONSTRAINTS,
             ..Default::default()
         });
         ServiceFile { owner: Some(owner), services: services.collect(), prune: false }
@@ -268,6 +295,20 @@ mod tests {
             let web = state.services().values().next().unwrap();
             assert_eq!(web.spec.update.failure_action, stored);
         }
+    }
+
+    #[test]
+    fn a_silent_file_keeps_the_stored_machines_but_creates_no_open_service() {
+        let (mut state, _) = state_with_secret();
+        let mut silent = file("shop", &["web"]);
+        silent.services[0].constraints = &[];
+        assert!(apply_file(&mut state, &silent).unwrap_err().message.contains("any-node = true"));
+        apply_file(&mut state, &file("shop", &["web"])).unwrap();
+        assert_eq!(apply_file(&mut state, &silent).unwrap(), [Unchanged]);
+        silent.services[0].any_node = Some(true);
+        assert_eq!(apply_file(&mut state, &silent).unwrap(), [Updated]);
+        silent.services[0].any_node = None;
+        assert_eq!(apply_file(&mut state, &silent).unwrap(), [Unchanged]);
     }
 
     #[test]

@@ -174,7 +174,7 @@ impl World {
             reads: ReadPattern::Once,
             window: keyhole_domain::Window::OFF,
         };
-        ServiceRequest { grants: vec![grant], ..Default::default() }
+        ServiceRequest { grants: vec![grant], any_node: true, ..Default::default() }
     }
 
     fn create_service(&mut self, number: u8) {

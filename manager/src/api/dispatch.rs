@@ -353,11 +353,30 @@ async fn claim(
     let applied = manager.propose(by, command).await?;
     match applied.outcome {
         Outcome::Claimed { rejected } => Ok(v1::ClaimTaskReply {
-            rejected: rejected.unwrap_or_default(),
+            rejected: rejected.map_or_default(|reason| with_advice(manager, by, service, reason)),
             revision: Some(revision_out(applied.revision)),
             service_id: service.to_string(),
         }),
         other => Err(internal("a claim had an unexpected outcome", format!("{other:?}"))),
+    }
+}
+
+/// The advice is not stored with the task, because it may change with the service.
+fn with_advice(
+    manager: &Manager,
+    by: &Authorized<act::ClaimTask>,
+    service: ServiceId,
+    reason: String,
+) -> String {
+    let advice = manager.view(by, |state| {
+        state.admission_advice(
+            state.services().get(&service)?,
+            state.nodes().get(&by.subject().id())?,
+        )
+    });
+    match advice {
+        Some(advice) => format!("{reason}; {advice}"),
+        None => reason,
     }
 }
 

@@ -10,7 +10,8 @@ use std::time::{Duration, Instant};
 
 use keyhole_domain::{JoinTerms, NodeId, PREVIOUS_LEVEL};
 use keyhole_proto::v1;
-use keyhole_state::{Command, Member, NewNode, Rejection, State, TokenRole, UnconstrainedPolicy};
+use keyhole_state::plan::join_token::expiry_refusal;
+use keyhole_state::{Command, Member, NewNode, Rejection, State, TokenRole};
 use keyhole_wire::format;
 use keyhole_wire::tls::Role;
 use keyhole_wire::tls::certificate::{BACKDATE_INTERVAL, csr_public_key};
@@ -395,12 +396,14 @@ fn check_join_token(
             .map_err(|error| internal("cannot check the join token", error))?;
         Ok((token.pins(&cluster.ca_certificate), verified))
     })?;
+    if let Some(verified) = &verified
+        && let Some(reason) = manager.view(by, |state| {
+            expiry_refusal(state, verified.role(), &token.terms, verified.expiry, clock::now())
+        })
+    {
+        return refuse(&reason);
+    }
     match (is_ours, verified) {
-        (_, Some(verified))
-            if verified.expiry.is_some_and(|expiry| u64::from(expiry) < clock::unix_seconds()) =>
-        {
-            refuse("the join token has expired; get another with 'keyhole cluster join-token'")
-        }
         (true, Some(verified)) => {
             Ok((verified, Some(token.terms).filter(|terms| !terms.is_empty())))
         }
@@ -412,40 +415,32 @@ fn check_join_token(
     }
 }
 
-/// Returns the new node's id, and a warning if a connected node has its name.
+/// Returns the new node's id, and a warning if its host name belongs to another node.
 async fn add_node(
     manager: &Manager,
     by: &Authorized<act::Join>,
     Admission { hostname, machine, terms, .. }: Admission,
 ) -> Result<(NodeId, Option<String>), Status> {
-    // Kubernetes vouches for the names of its machines.
-    let is_name_taken = machine.is_none() && has_connected_node(manager, by, &hostname).await;
-    let is_strict = manager
-        .view_cluster(by, |_, cluster| Ok(cluster.unconstrained == UnconstrainedPolicy::Deny))?;
-    let consequence = if is_strict {
-        "this one meets no host name constraint until an admin has replaced or removed the other"
-    } else {
-        "host name constraints cannot tell the two apart"
-    };
-    let warning = is_name_taken
-        .then(|| format!("a connected node is already named {hostname}, so {consequence}"));
-
     let id = NodeId::from_entropy(entropy()?);
     let machine = machine.unwrap_or_default();
-    let new =
-        NewNode { id, hostname, machine, terms, is_name_withheld: is_name_taken && is_strict };
-    manager.propose(by, Command::JoinNode(new)).await?;
-    Ok((id, warning))
-}
-
-async fn has_connected_node(manager: &Manager, by: &AuthorizedCaller, hostname: &str) -> bool {
-    let namesakes: Vec<NodeId> =
-        manager.view(by, |state| state.namesakes(hostname).map(|node| node.id).collect());
-    if namesakes.is_empty() {
-        return false;
+    let mut new = NewNode { id, hostname, machine, terms, is_name_withheld: false };
+    if manager.view(by, |state| state.name_owners(&new.hostname).next().is_some()) {
+        let sessions = ClusterSessions::gather(manager, BTreeSet::new()).await;
+        let is_connected = |node| sessions.view(node).connected;
+        new.is_name_withheld =
+            manager.view(by, |state| state.keeper_of_name(&new, is_connected).is_some());
     }
-    let sessions = ClusterSessions::gather(manager, BTreeSet::new()).await;
-    namesakes.into_iter().any(|node| sessions.view(node).connected)
+    manager.propose(by, Command::JoinNode(new)).await?;
+
+    let warning = manager.view(by, |state| {
+        let node = state.nodes().get(&id).filter(|node| node.is_name_withheld)?;
+        Some(format!(
+            "the name {} belongs to another node, so this one meets no host name constraint; {}",
+            node.hostname,
+            state.takeover_advice(node)
+        ))
+    });
+    Ok((id, warning))
 }
 
 fn issue_certificate(

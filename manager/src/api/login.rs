@@ -64,6 +64,7 @@ pub(super) async fn exchange(
         manager.audit.record_refusal(by.actor(), act::LogIn::NAME, &reason);
         Status::permission_denied(reason)
     };
+    operator.check_end(clock::now()).map_err(|ended| refuse(ended.to_string()))?;
     let claims =
         manager.issuers.verify(&rule.settings, &request.token).await.map_err(
             |error| match error {

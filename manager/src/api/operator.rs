@@ -280,6 +280,7 @@ operator_api! {
     list_operators(ListRequest) -> OperatorList: ListOperators, operators::list;
     inspect_operator(ObjectRequest) -> OperatorInfo: InspectOperator, operators::inspect;
     remove_operator(ObjectRequest) -> Removed: RemoveOperator, operators::remove;
+    set_operator_end(SetOperatorEndRequest) -> OperatorInfo: SetOperatorEnd, operators::set_end;
     audit_heads(AuditHeadsRequest) -> AuditHeadsReply: AuditHeads, audit_heads::heads;
     ask_audit(AuditQuestion) -> AuditAnswer: AskAudit, audit_queries::query;
 }

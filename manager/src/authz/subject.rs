@@ -127,6 +127,7 @@ fn remote_operator(
         ));
     }
     let operator = state.admit_operator(id, act).map_err(|refused| denied(refused.to_string()))?;
+    operator.check_end(crate::clock::now()).map_err(|ended| denied(ended.to_string()))?;
     if !operator.has_key() {
         // No key is pinned, and a removed manager may have the key of a former root CA. The TLS
         // handshake has verified that `authority` really signed the certificate.
@@ -474,6 +475,7 @@ mod tests {
             login: None,
             renewed_for_ca: None,
             older_copy: None,
+            ends_at: None,
         };
         let for_pods = Operator {
             id: id(4),

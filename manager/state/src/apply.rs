@@ -195,6 +195,7 @@ impl State {
                 self.renew_operator(*id, *not_after, *ca_number, *keeps_former_ca)
             }
             Command::RemoveOperator { id } => self.remove_operator(*id),
+            Command::SetOperatorEnd { id, ends_at } => self.set_operator_end(*id, *ends_at),
             Command::JoinNode(new) => self.add_or_replace_node(context, new),
             Command::NoteNodeShutdown { node, announced } => {
                 self.note_node_shutdown(at, *node, *announced)
@@ -206,8 +207,10 @@ impl State {
                 self.show_group_token(at, terms, *lifetime_seconds)
             }
             Command::ChangeNode { id, change } => self.change_node(index, *id, change),
-            Command::RemoveNode { id, is_forced: false } => self.remove_untrusted_node(*id),
-            Command::RemoveNode { id, is_forced: true } => self.force_remove_node(at, *id),
+            Command::RemoveNode { id, is_forced: false, successor } => {
+                self.remove_untrusted_node(*id, *successor)
+            }
+            Command::RemoveNode { id, is_forced: true, .. } => self.force_remove_node(at, *id),
             Command::AddMember { member, keys } => self.add_member(member, keys),
             Command::PromoteMember { id, keys } => self.promote(*id, keys),
             Command::DemoteMember { id, voters } => self.demote(*id, voters),

@@ -126,7 +126,14 @@ impl State {
             .cluster
             .as_ref()
             .is_none_or(|cluster| cluster.unconstrained == UnconstrainedPolicy::Deny);
-        if service.spec.is_unconstrained() && deny {
+        if self.requires_placements() {
+            if !service.spec.is_placed() {
+                return Some(format!(
+                    "service {} does not say on which nodes it runs",
+                    service.name
+                ));
+            }
+        } else if service.spec.is_unconstrained() && deny {
             return Some(format!(
                 "service {} has no constraint, and this cluster asks for one (unconstrained=deny)",
                 service.name

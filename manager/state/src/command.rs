@@ -222,6 +222,8 @@ pub enum Command {
     NoteOlderCopy { id: NodeId, copy: Option<crate::CredentialCopy> },
     /// Removes an operator. Its certificate is refused from then on.
     RemoveOperator { id: NodeId },
+    /// Moves the end of an operator's access, or removes it.
+    SetOperatorEnd { id: NodeId, ends_at: Option<Timestamp> },
     /// Adds a node. One in Kubernetes replaces the previous one with the same host name.
     JoinNode(NewNode),
     /// A node has disconnected, after it `announced` its shutdown.
@@ -234,8 +236,8 @@ pub enum Command {
     ForgetExpiredNodes,
     /// An operator changes the labels or the availability of a node.
     ChangeNode { id: NodeId, change: NodeChange },
-    /// Removes a node and its tasks.
-    RemoveNode { id: NodeId, is_forced: bool },
+    /// Removes a node and its tasks. A `successor` with the same host name gets that name.
+    RemoveNode { id: NodeId, is_forced: bool, successor: Option<NodeId> },
     /// Adds a manager that joined. Its Raft id must be the next free id.
     AddMember { member: Member, keys: MemberKeys },
     /// Gives a manager a vote, and copies of the cluster's keys that only this manager can decrypt.

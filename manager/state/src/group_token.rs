@@ -27,6 +27,8 @@ impl GroupToken {
         let mut options = self.terms.options();
         if let Some(seconds) = self.lifetime_seconds {
             options.push(format!("--expiry {}", time_argument(seconds)));
+        } else if self.terms.remove_after_seconds.is_none() {
+            options.push("--expiry never".to_owned());
         }
         format!("keyhole cluster join-token -q node {}", options.join(" "))
     }

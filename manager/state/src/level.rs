@@ -26,6 +26,23 @@ fn required_level(command: &Command) -> u32 {
         Command::RaiseLevel { .. } | Command::NoteBackup { .. } | Command::NoteAuditHead { .. } => {
             0
         }
+        Command::CreateService { spec, .. } | Command::UpdateService { spec, .. }
+            if spec.any_node =>
+        {
+            min_level::PLACEMENTS
+        }
+        Command::ApplyServices { changes }
+            if changes.iter().flat_map(|change| &change.spec).any(|spec| spec.any_node) =>
+        {
+            min_level::PLACEMENTS
+        }
+        Command::RemoveNode { successor: Some(_), .. } => min_level::OWNED_NAMES,
+        Command::CreateOperator(operator) | Command::ReplaceOperator { operator, .. }
+            if operator.ends_at.is_some() =>
+        {
+            min_level::OPERATOR_ENDS
+        }
+        Command::SetOperatorEnd { .. } => min_level::OPERATOR_ENDS,
         _ => FLOOR,
     }
 }

@@ -9,18 +9,51 @@ use std::sync::Arc;
 use keyhole_domain::{FailureAction, Labels, NodeId, Revision, SecretId, ServiceId, Timestamp};
 
 use crate::apply::CommandEffects;
+use crate::placement::list_of;
 use crate::{
-    ChangedSecret, EXPIRY_LABEL, Revocation, RolloutChange, RowKey, Service, State,
-    has_expiry_label, min_level,
+    ChangedSecret, EXPIRY_LABEL, Revocation, RolloutChange, RowKey, Service, ServiceSpec, State,
+    UnconstrainedPolicy, has_expiry_label, min_level,
 };
 
 impl State {
-    /// The services to which a raise to `level` gives the failure action `pause`.
-    pub fn services_paused_by_raise(&self, level: u32) -> Vec<&Service> {
-        if self.level >= min_level::FALLBACKS || level < min_level::MIGRATING_RAISE {
-            return Vec::new();
+    /// The spec that a raise to `level` gives a service, if that differs.
+    pub fn spec_after_raise(&self, service: &Service, level: u32) -> Option<ServiceSpec> {
+        self.migrated_spec(service.id, &service.spec, level)
+    }
+
+    fn migrated_spec(&self, id: ServiceId, old: &ServiceSpec, level: u32) -> Option<ServiceSpec> {
+        if self.level >= min_level::MIGRATING_RAISE || level < min_level::MIGRATING_RAISE {
+            return None;
         }
-        self.services.values().filter(|service| service.spec.on_rotate().is_some()).collect()
+        let mut spec = old.clone();
+        // A fallback would break a script that rotates a password before it changes the database.
+        // Single replicas are included, because their number can change at any time.
+        if self.level < min_level::FALLBACKS && spec.on_rotate().is_some() {
+            spec.update.failure_action = Some(FailureAction::Pause);
+        }
+        let is_denied = self
+            .cluster()
+            .is_some_and(|cluster| cluster.unconstrained == UnconstrainedPolicy::Deny);
+        if !(spec.is_placed() || (is_denied && spec.is_unconstrained())) {
+            self.place(id, &mut spec);
+        }
+        (spec != *old).then_some(spec)
+    }
+
+    /// Gives an open service all nodes that may run it now. Those that have run it would not be enough
+    /// for the next failover.
+    fn place(&self, id: ServiceId, spec: &mut ServiceSpec) {
+        let nodes = self.nodes_meeting(&spec.constraints);
+        let runs_in_group = nodes
+            .iter()
+            .any(|node| node.remove_after_seconds.is_some() && node.served.contains(&id));
+        let mut constraints = spec.constraints.clone();
+        constraints.extend(list_of(&nodes, &spec.constraints));
+        if runs_in_group || Self::check_constraints(&constraints, &[]).is_err() {
+            spec.any_node = true;
+        } else {
+            spec.constraints = constraints;
+        }
     }
 
     /// Sets the level, and runs the steps of all levels up to it.
@@ -33,13 +66,13 @@ impl State {
         if reaches(min_level::NODE_CACHES) {
             self.begin_tracking_caches(effects);
         }
+        if reaches(min_level::MIGRATING_RAISE) {
+            self.migrate_services(level, at, effects);
+        }
         self.level = level;
         if reaches(min_level::MIGRATING_RAISE) {
             if before < min_level::PACED_NOTIFICATIONS {
                 self.begin_missed_rollouts(at, effects);
-            }
-            if before < min_level::FALLBACKS {
-                self.keep_pausing(effects);
             }
             self.move_expiry_labels(effects);
         }
@@ -137,18 +170,24 @@ impl State {
         }
     }
 
-    /// A fallback would break a script that rotates a password before it changes the database. Single
-    /// replicas are included, because their number can change at any time.
-    fn keep_pausing(&mut self, effects: &mut CommandEffects) {
+    fn migrate_services(&mut self, level: u32, at: Timestamp, effects: &mut CommandEffects) {
         let mut services = Vec::from_iter(self.services.values().cloned());
         for service in &mut services {
-            for spec in [&mut service.spec].into_iter().chain(&mut service.previous) {
-                if spec.on_rotate().is_some() {
-                    spec.update.failure_action = Some(FailureAction::Pause);
-                    effects.rows.insert(RowKey::Service(service.id));
-                }
+            let id = service.id;
+            let previous = service.previous.as_ref();
+            if let Some(spec) = previous.and_then(|spec| self.migrated_spec(id, spec, level)) {
+                service.previous = Some(spec);
+                effects.rows.insert(RowKey::Service(id));
             }
-            service.has_inherited_pause = service.spec.on_rotate().is_some();
+            let Some(spec) = self.spec_after_raise(service, level) else { continue };
+            service.has_inherited_pause = spec.update != service.spec.update;
+            if spec.is_placed() && !service.spec.is_placed() {
+                service.placed_by_raise_at = Some(at);
+            }
+            service.spec = spec;
+            // An update that was planned before the raise would undo it.
+            service.index = self.index;
+            effects.rows.insert(RowKey::Service(id));
         }
         self.services = services.into_iter().collect();
     }

@@ -53,3 +53,11 @@ pub(crate) const FALLBACKS: u32 = 5;
 /// A raise stores `pause` for services from before fallbacks, begins the rollouts that an old
 /// cluster has missed, and moves expiry dates out of labels.
 pub(crate) const MIGRATING_RAISE: u32 = 7;
+/// A service has to say where it runs.
+pub(crate) const PLACEMENTS: u32 = 7;
+/// A host name stays with its node, and passes only to a successor.
+pub(crate) const OWNED_NAMES: u32 = 7;
+/// A token without an expiry admits only the nodes of a group.
+pub(crate) const EXPIRING_TOKENS: u32 = 7;
+/// An operator's access can have a fixed end.
+pub(crate) const OPERATOR_ENDS: u32 = 7;

@@ -67,7 +67,7 @@ pub struct Node {
     pub is_restricted: bool,
     /// It expires when it has been offline for this long.
     pub remove_after_seconds: Option<u32>,
-    /// Whether it meets no host name constraint, because a connected node had its name at its join.
+    /// Whether it meets no host name constraint, because its name belongs to another node.
     pub is_name_withheld: bool,
 }
 
@@ -99,6 +99,8 @@ pub struct ForcedRemoval {
 }
 
 const MAX_FORCED_REMOVALS: usize = 100;
+/// A constraint may list thousands of machines, and a refusal travels in a header.
+const MAX_QUOTED_BYTES: usize = 300;
 
 impl Node {
     /// Whether the node has switched to a newer certificate than the one valid from `not_before`.
@@ -143,11 +145,16 @@ impl Node {
     ) -> Option<String> {
         for constraint in constraints {
             if !self.meets(constraint, level) {
-                return Some(format!("does not meet the constraint {constraint}"));
+                let mut text = constraint.to_string();
+                if level >= min_level::PLACEMENTS && text.len() > MAX_QUOTED_BYTES {
+                    text.replace_range(text.floor_char_boundary(MAX_QUOTED_BYTES).., "...");
+                }
+                return Some(format!("does not meet the constraint {text}"));
             }
             if self.is_name_withheld && constraint.hostname().is_some() {
+                let other = if level >= min_level::OWNED_NAMES { "another" } else { "a connected" };
                 return Some(format!(
-                    "has joined under the name of a connected node, so it does not meet the \
+                    "has joined under the name of {other} node, so it does not meet the \
                      constraint {constraint}; see 'keyhole status'"
                 ));
             }
@@ -207,7 +214,7 @@ impl State {
         if self.member_or_expired_node(id).is_some() {
             return Err(Rejection::IdTaken { kind: "node", id: id.to_string() });
         }
-        let node = Node {
+        let mut node = Node {
             id,
             hostname,
             is_restricted: !labels.as_map().is_empty(),
@@ -232,6 +239,10 @@ impl State {
             Some(previous) => self.remove_node(previous)?,
             None => CommandEffects::rows([], Outcome::Done),
         };
+        // The manager has decided whether the owner is offline, but another namesake may have joined since.
+        if self.level >= min_level::OWNED_NAMES && !is_name_withheld {
+            node.is_name_withheld = !self.claim_name(new, &mut effects);
+        }
         self.insert_node(node);
         effects.rows.insert(RowKey::Node(id));
         Ok(CommandEffects { outcome: Outcome::Node(id), ..effects })
@@ -316,7 +327,7 @@ impl State {
             removals.remove(0);
         }
         removals.push(ForcedRemoval { hostname, at });
-        let mut effects = self.remove_untrusted_node(id)?;
+        let mut effects = self.remove_untrusted_node(id, None)?;
         effects.rows.insert(RowKey::Cluster);
         Ok(effects)
     }
@@ -326,15 +337,18 @@ impl State {
     pub(crate) fn remove_untrusted_node(
         &mut self,
         id: NodeId,
+        successor: Option<NodeId>,
     ) -> Result<CommandEffects, Rejection> {
         let node = self.member_or_expired_node(id).ok_or_else(|| not_found(id))?;
         let secrets = self.secrets_on(node);
-        let hostname = node.hostname.clone();
+        let heir = self.heir_of(node, successor);
         let mut effects = match self.expired_nodes.remove(&id) {
             Some(_) => CommandEffects::rows([RowKey::ExpiredNode(id)], Outcome::Node(id)),
             None => self.remove_node(id)?,
         };
-        self.release_name(&hostname, &mut effects);
+        if let Some(heir) = heir {
+            self.set_name_withheld(heir, false, &mut effects);
+        }
         for id in secrets {
             if let Some(secret) = self.secrets.get_mut(&id) {
                 secret.on_removed_node = Some(secret.last);
@@ -342,20 +356,6 @@ impl State {
             }
         }
         Ok(effects)
-    }
-
-    /// An operator has decided who has a name once a removal leaves one node with it.
-    fn release_name(&mut self, hostname: &str, effects: &mut CommandEffects) {
-        let remaining: Vec<NodeId> = self.namesakes(hostname).map(|node| node.id).collect();
-        if let [id] = remaining[..]
-            && let Some(node) = self.nodes.get_mut(&id)
-            && node.is_name_withheld
-        {
-            node.is_name_withheld = false;
-            node.index = self.index;
-            effects.rows.insert(RowKey::Node(id));
-            effects.nodes.insert(id);
-        }
     }
 
     /// The secrets that a node may have had, including template inputs. Empty before cluster level

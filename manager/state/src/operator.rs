@@ -13,6 +13,7 @@ use std::fmt;
 use keyhole_domain::{NodeId, OperatorName, Pod, PodPattern, Timestamp};
 
 pub use self::copies::CredentialCopy;
+use crate::date::format_date;
 use crate::{Outcome, Rejection, RowKey, Scope, State, apply::CommandEffects};
 
 /// The kind of work that an operator may do.
@@ -75,12 +76,42 @@ pub struct Operator {
     pub renewed_for_ca: Option<u32>,
     /// `None` before cluster level 4.
     pub older_copy: Option<CredentialCopy>,
+    /// When its access ends, whatever its certificates say. They are not shortened, so that a later
+    /// end needs no new file.
+    pub ends_at: Option<Timestamp>,
 }
 
 impl Operator {
     /// Whether its certificates are for one long-lived key, and not for logins with tokens.
     pub fn has_key(&self) -> bool {
         self.pods.is_none() && self.login.is_none()
+    }
+
+    /// Whether its scope limits the services, but it could grant them any secret.
+    pub fn has_half_open_scope(&self) -> bool {
+        matches!(self.role, Role::Admin | Role::Writer)
+            && self.scope.secrets().is_empty()
+            && self.scope.services().iter().any(|pattern| pattern.to_string() != "*")
+    }
+
+    /// Fails once its access has ended.
+    pub fn check_end(&self, now: Timestamp) -> Result<(), Rejection> {
+        match self.ends_at {
+            Some(at) if at <= now => {
+                Err(Rejection::AccessEnded { name: self.name.to_string(), date: format_date(at) })
+            }
+            _ => Ok(()),
+        }
+    }
+
+    /// Fails unless this admin's access lasts at least until `other`. `None` stands for ever.
+    pub(crate) fn check_outlasts(&self, other: Option<Timestamp>) -> Result<(), Rejection> {
+        match self.ends_at {
+            Some(own) if other.is_none_or(|other| other > own) => {
+                Err(Rejection::OutlastsCaller { date: format_date(own) })
+            }
+            _ => Ok(()),
+        }
     }
 
     /// Checks the recipients of a backup by this operator. An empty list means a passphrase.
@@ -197,6 +228,15 @@ impl State {
         } else {
             Ok(CommandEffects::rows([RowKey::Operator(id)], Outcome::Done))
         }
+    }
+
+    pub(crate) fn set_operator_end(
+        &mut self,
+        id: NodeId,
+        ends_at: Option<Timestamp>,
+    ) -> Result<CommandEffects, Rejection> {
+        self.operators.get_mut(&id).ok_or_else(|| not_found(id))?.ends_at = ends_at;
+        Ok(CommandEffects::rows([RowKey::Operator(id)], Outcome::Done))
     }
 
     pub(crate) fn remove_operator(&mut self, id: NodeId) -> Result<CommandEffects, Rejection> {

@@ -68,7 +68,7 @@ actions! {
         UpdateNode RemoveNode
         PromoteManager DemoteManager RemoveManager TransferLeader
         UpdateCluster RotateKeys RotateCa JoinToken
-        CreateOperator RemoveOperator
+        CreateOperator SetOperatorEnd RemoveOperator
         RotateStoreKeys Shred UnlockKey Unlock;
     Backup:
         Backup;
@@ -144,6 +144,7 @@ pub(crate) fn action_for(command: &Command) -> Option<ActionKind> {
         Command::NoteBackup { .. } => ActionKind::Backup,
         Command::CreateOperator(_) | Command::ReplaceOperator { .. } => ActionKind::CreateOperator,
         Command::RenewOperator { .. } => ActionKind::RenewOperator,
+        Command::SetOperatorEnd { .. } => ActionKind::SetOperatorEnd,
         Command::RemoveOperator { .. } => ActionKind::RemoveOperator,
         Command::Init(_)
         | Command::ClaimTask { .. }
@@ -210,6 +211,7 @@ impl State {
             return Err(Rejection::NotAnOperatorCommand);
         };
         let check = PermissionCheck { state: self, operator: self.admit_operator(*id, action)? };
+        check.operator.check_end(envelope.at)?;
         match &envelope.command {
             Command::CreateSecret { name, .. } => check.secret_name(name),
             Command::SetSecretLabels { id, .. }
@@ -279,6 +281,10 @@ impl State {
                 check.require(renewed == id, || format!("the certificate of operator {renewed}"))
             }
             Command::NoteBackup { recipients } => check.operator.check_recipients(recipients),
+            Command::CreateOperator(operator) | Command::ReplaceOperator { operator, .. } => {
+                check.operator.check_outlasts(operator.ends_at)
+            }
+            Command::SetOperatorEnd { .. } => check.operator.check_outlasts(None),
             // Only an unscoped admin gets this far with a cluster-wide command. A new command about
             // secrets or services is refused until it has an arm here.
             _ => {

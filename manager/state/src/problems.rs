@@ -4,10 +4,9 @@
 //! Invariant: anything that could not be checked is a problem too, so an empty list means that all
 //! is well.
 
-use std::time::{Duration, UNIX_EPOCH};
-
 use keyhole_domain::{NodeId, Timestamp};
 
+use crate::date::format_date;
 use crate::{ScopedState, Secret};
 
 mod cluster;
@@ -69,6 +68,7 @@ pub fn problems(visible: ScopedState<'_>, facts: &ProblemFacts) -> Vec<Problem> 
         collector.check_mismatches();
         collector.check_refused_starts();
         collector.check_constraints();
+        collector.check_inherited_placements();
         collector.check_old_versions();
         collector.check_unknown_versions();
         collector.check_expiries();
@@ -146,10 +146,4 @@ pub fn short_duration(nanos: u64) -> String {
     } else {
         format!("{} days", nanos / DAY_NANOS)
     }
-}
-
-/// The day in UTC, such as `2027-01-02`.
-pub(crate) fn format_date(at: Timestamp) -> String {
-    let time = humantime::format_rfc3339_seconds(UNIX_EPOCH + Duration::from_nanos(at.0));
-    time.to_string()[.."YYYY-MM-DD".len()].to_owned()
 }

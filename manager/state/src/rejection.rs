@@ -141,6 +141,14 @@ pub enum Rejection {
     )]
     UnknownOperator { id: NodeId },
     #[error(
+        "the access of operator {name} has ended on {date}; an admin can extend it with 'keyhole operator update --expiry TIME {name}'"
+    )]
+    AccessEnded { name: String, date: String },
+    #[error(
+        "your own access ends on {date}, so you can neither move an end nor give access that lasts longer; give a new operator a shorter --expiry, or ask an admin without an end"
+    )]
+    OutlastsCaller { date: String },
+    #[error(
         "operator {name} is {}{role}{}, which may not do this",
         article(role),
         scope_suffix(limited)
@@ -388,6 +396,8 @@ impl Rejection {
             | Self::TooManyConstraints { .. }
             | Self::Labels(_) => RejectionKind::InvalidArgument,
             Self::UnknownOperator { .. }
+            | Self::AccessEnded { .. }
+            | Self::OutlastsCaller { .. }
             | Self::RoleNotAllowed { .. }
             | Self::OutOfScope { .. }
             | Self::NotAnOperatorCommand => RejectionKind::PermissionDenied,

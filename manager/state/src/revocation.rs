@@ -184,6 +184,10 @@ impl State {
                 let services = self.nodes.get(node).into_iter().flat_map(|node| &node.served);
                 return services.map(|service| (*service, [*node].into())).collect();
             }
+            // It may take the name of an offline node.
+            Command::JoinNode(new) if new.terms.is_some() => {
+                self.namesakes(&new.hostname).flat_map(|node| &node.served).copied().collect()
+            }
             _ => BTreeSet::new(),
         };
         // Most commands affect no service, and need not scan all nodes.

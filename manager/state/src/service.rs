@@ -69,6 +69,8 @@ pub struct ServiceSpec {
     pub constraints: Vec<Constraint>,
     /// If there are any, only these pods get the secrets. Otherwise no pod does.
     pub pods: Vec<PodPattern>,
+    /// Whether it may run without a constraint that selects machines, and without `pods`.
+    pub any_node: bool,
     /// How fast the tasks get a new version.
     pub update: UpdateConfig,
 }
@@ -97,6 +99,8 @@ pub struct Service {
     /// Whether its failure action `pause` comes from a raise of the cluster level, and not from an
     /// operator. A service file that sets no action keeps it.
     pub has_inherited_pause: bool,
+    /// When a raise of the cluster level chose its machines. `None` once somebody has changed them.
+    pub placed_by_raise_at: Option<Timestamp>,
 }
 
 impl Service {
@@ -114,23 +118,25 @@ pub struct ServiceRequest {
     pub grants: Vec<GrantRequest>,
     pub constraints: Vec<Constraint>,
     pub pods: Vec<PodPattern>,
+    pub any_node: bool,
     pub update: UpdateConfig,
 }
 
 impl ServiceSpec {
-    /// Whether any node may run the service.
+    /// Whether [`crate::UnconstrainedPolicy`] decides about the service, below cluster level 7.
     pub fn is_unconstrained(&self) -> bool {
         self.constraints.is_empty() && self.pods.is_empty()
     }
 
     /// A request that changes nothing.
     pub fn request(&self) -> ServiceRequest {
-        let Self { labels, grants, constraints, pods, update } = self.clone();
+        let Self { labels, grants, constraints, pods, any_node, update } = self.clone();
         ServiceRequest {
             labels,
             grants: grants.iter().map(Grant::request).collect(),
             constraints,
             pods,
+            any_node,
             update,
         }
     }
@@ -164,6 +170,7 @@ impl State {
             window_requests: 0,
             fallback: None,
             has_inherited_pause: false,
+            placed_by_raise_at: None,
         });
         // The cluster's row is written too, because it has the counter of grant ids.
         Ok(CommandEffects::rows([RowKey::Cluster, RowKey::Service(id)], Outcome::Service(id)))
@@ -197,9 +204,10 @@ impl State {
         before: &[Grant],
     ) -> Result<ServiceSpec, Rejection> {
         self.check_spec(request)?;
-        let ServiceRequest { labels, grants, constraints, pods, update } = request.clone();
+        let ServiceRequest { labels, grants, constraints, pods, any_node, update } =
+            request.clone();
         let grants = self.assign_grant_ids(&grants, before)?;
-        Ok(ServiceSpec { labels, grants, constraints, pods, update })
+        Ok(ServiceSpec { labels, grants, constraints, pods, any_node, update })
     }
 
     /// Checks that a service may have this spec.
@@ -276,6 +284,10 @@ impl State {
         let live = self.tasks_of_service(id).running();
         service.update_retained_grants(&spec.grants, running, live.map(|task| task.id));
         service.has_inherited_pause &= spec.update.failure_action == Some(FailureAction::Pause);
+        if (&spec.constraints, spec.any_node) != (&service.spec.constraints, service.spec.any_node)
+        {
+            service.placed_by_raise_at = None;
+        }
         let dropped = service.previous.replace(std::mem::replace(&mut service.spec, spec));
         service.updated_at = at;
         service.index = index;
@@ -306,7 +318,10 @@ impl State {
         Ok(grants)
     }
 
-    fn check_constraints(constraints: &[Constraint], pods: &[PodPattern]) -> Result<(), Rejection> {
+    pub(crate) fn check_constraints(
+        constraints: &[Constraint],
+        pods: &[PodPattern],
+    ) -> Result<(), Rejection> {
         let count = constraints.len() + pods.len();
         let texts =
             constraints.iter().map(ToString::to_string).chain(pods.iter().map(ToString::to_string));

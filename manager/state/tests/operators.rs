@@ -49,6 +49,7 @@ fn create_service(n: u8, name: &str, grants: &[u8]) -> Command {
         id: service(n),
         name: name.parse().unwrap(),
         spec: ServiceRequest {
+            any_node: false,
             labels: Labels::default(),
             grants: grants.iter().map(|n| grant(*n)).collect(),
             constraints: vec![],
@@ -154,6 +155,7 @@ impl Cluster {
             id: service(n),
             expected: self.state.services()[&service(n)].index,
             spec: ServiceRequest {
+                any_node: false,
                 labels: Labels::default(),
                 grants: grants.iter().map(|n| grant(*n)).collect(),
                 constraints: constraints.iter().map(|text| text.parse().unwrap()).collect(),
@@ -184,6 +186,7 @@ fn new_operator(n: u8, role: Role, patterns: &[&str]) -> Command {
         login: None,
         renewed_for_ca: None,
         older_copy: None,
+        ends_at: None,
     }))
 }
 
@@ -222,7 +225,10 @@ fn commands(cluster: &Cluster) -> Vec<(ActionKind, Command)> {
         (ActionKind::OpenWindow, Command::OpenWindow { id: service(1) }),
         (ActionKind::RemoveService, Command::RemoveService { id: service(1) }),
         (ActionKind::UpdateNode, Command::ChangeNode { id: node, change: NodeChange::default() }),
-        (ActionKind::RemoveNode, Command::RemoveNode { id: node, is_forced: false }),
+        (
+            ActionKind::RemoveNode,
+            Command::RemoveNode { id: node, is_forced: false, successor: None },
+        ),
         (ActionKind::DemoteManager, Command::DemoteMember { id: 7, voters: [].into() }),
         (ActionKind::RemoveManager, Command::RemoveMember { id: 7, voters: [].into() }),
         (ActionKind::TransferLeader, Command::TransferLeader { to: 7 }),

@@ -145,6 +145,7 @@ impl Request {
                     window: keyhole_domain::Window::OFF,
                 };
                 let spec = ServiceRequest {
+                    any_node: false,
                     labels: Labels::default(),
                     grants: vec![grant],
                     constraints: vec![],

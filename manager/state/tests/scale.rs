@@ -64,6 +64,7 @@ fn service(n: usize, nodes: usize) -> [Row; 2] {
         window: keyhole_domain::Window::OFF,
     };
     let service = Service {
+        placed_by_raise_at: None,
         id,
         name: format!("service-{n}").parse().unwrap(),
         created_at: Timestamp(1),

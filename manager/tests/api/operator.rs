@@ -91,12 +91,14 @@ async fn every_kind_of_refusal_has_its_code() {
     let used = operator.remove_secret(remove_request("db")).await;
     refused(used, Code::FailedPrecondition, "web");
     let conflict = v1::CreateServiceRequest {
+        any_node: Some(true),
         name: "twice".into(),
         grants: vec![grant("db"), grant("db")],
         ..Default::default()
     };
     refused(operator.create_service(conflict).await, Code::InvalidArgument, "conflicting target");
-    let again = v1::CreateServiceRequest { name: "web".into(), ..Default::default() };
+    let again =
+        v1::CreateServiceRequest { any_node: Some(true), name: "web".into(), ..Default::default() };
     refused(operator.create_service(again).await, Code::AlreadyExists, "web already exists");
     let quota = v1::UpdateClusterRequest { quota_bytes: Some(10), ..Default::default() };
     operator.update_cluster(quota).await.unwrap();
@@ -211,7 +213,6 @@ async fn a_service_update_removes_before_adding_and_reports_missing_entries() {
         create(&mut operator, name, b"x").await.unwrap();
     }
     let created = service(&mut operator, "web", &["a", "b"], &[]).await;
-    assert!(created.warnings[0].contains("no constraint"), "{:?}", created.warnings);
     let before = operator.inspect_service(object("web")).await.unwrap().into_inner();
     let update = v1::UpdateServiceRequest {
         service: "web".into(),

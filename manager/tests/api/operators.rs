@@ -194,6 +194,7 @@ async fn a_scope_shows_and_changes_its_own_names_only() {
     let watch = v1::WatchDeliveryRequest { services: vec!["api_1".into()], ..Default::default() };
     refused(ann.watch_delivery(watch).await.map(drop), Code::NotFound, "api_1 not found");
     let foreign = v1::CreateServiceRequest {
+        any_node: Some(true),
         name: "web-2".into(),
         grants: vec![grant("db_1")],
         ..Default::default()

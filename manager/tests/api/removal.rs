@@ -94,6 +94,7 @@ async fn a_refused_removal_keeps_all_previous_specs() {
     operator.remove_service(service_removal("api")).await.unwrap();
     let pinned = v1::GrantInput { pinned: 1, ..grant("one") };
     let request = v1::CreateServiceRequest {
+        any_node: Some(true),
         name: "pins".into(),
         grants: vec![pinned],
         ..Default::default()

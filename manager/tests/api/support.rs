@@ -187,7 +187,7 @@ impl TestManager {
         }
         let request = v1::CreateOperatorRequest {
             replaces: None,
-            ask: false,
+            access_seconds: None,
             name: name.to_owned(),
             role: role.into(),
             secrets: names.clone(),
@@ -314,6 +314,7 @@ pub(crate) async fn service(
     constraints: &[&str],
 ) -> v1::ServiceChanged {
     let request = v1::CreateServiceRequest {
+        any_node: Some(true),
         name: name.to_owned(),
         labels: Default::default(),
         grants: secrets.iter().map(|secret| grant(secret)).collect(),

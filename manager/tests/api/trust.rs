@@ -88,6 +88,7 @@ pub(crate) async fn every_operator_rpc(
         renew_operator RenewOperatorRequest,
         list_operators ListRequest,
         inspect_operator ObjectRequest,
+        set_operator_end SetOperatorEndRequest,
         remove_operator ObjectRequest,
         audit_heads AuditHeadsRequest,
         ask_audit AuditQuestion,
@@ -198,9 +199,14 @@ async fn all_callers(manager: &TestManager) -> Vec<(&'static str, CallerKind, Li
     let gone = operator("gone", v1::OperatorRole::Admin).await.live;
     root.remove_operator(object("gone")).await.unwrap();
     let gone_node = manager.join("gone").await.live;
-    root.remove_node(v1::RemoveNodeRequest { node: "gone".into(), force: true, ask: false })
-        .await
-        .unwrap();
+    root.remove_node(v1::RemoveNodeRequest {
+        successor: None,
+        node: "gone".into(),
+        force: true,
+        ask: false,
+    })
+    .await
+    .unwrap();
     let gone_manager = manager.join_manager().await;
     root.remove_manager(object(&gone_manager.id)).await.unwrap();
     with_timeout("the root CA that it knew to be replaced", async {
@@ -572,7 +578,8 @@ async fn a_removed_node_is_shut_out_at_once() {
     let idle = channel(&manager, &node.live).await;
     let mut stream = node.open(&manager, &[]).await;
     stream.next().await.unwrap();
-    let remove = |force| v1::RemoveNodeRequest { node: "alpha".into(), force, ask: false };
+    let remove =
+        |force| v1::RemoveNodeRequest { successor: None, node: "alpha".into(), force, ask: false };
     refused(operator.remove_node(remove(false)).await, Code::FailedPrecondition, "connected");
     operator.remove_node(remove(true)).await.unwrap();
     refused(stream.next().await, Code::PermissionDenied, "removed");

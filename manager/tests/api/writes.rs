@@ -112,6 +112,7 @@ impl<'a> Cell<'a> {
             }
             Surroundings::IdleProject => {
                 let request = v1::CreateServiceRequest {
+                    any_node: Some(true),
                     name: service_name,
                     labels: BTreeMap::from([(PROJECT_LABEL.to_owned(), "shop".to_owned())]),
                     grants: vec![grant(&name)],

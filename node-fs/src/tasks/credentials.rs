@@ -7,7 +7,7 @@
 
 use std::io;
 use std::os::linux::net::SocketAddrExt;
-use std::os::unix::net::UnixListener;
+use std::os::unix::net::{UnixDatagram, UnixListener};
 use std::path::Path;
 use std::sync::Arc;
 
@@ -20,6 +20,7 @@ use crate::tasks::servers::{ShutdownSignal, accept_loop};
 /// systemd refuses a credential of more than 1 MiB, and then does not start the unit. There is no
 /// other way to tell it that something is wrong.
 const OVERSIZED_CREDENTIAL_BYTES: usize = (1 << 20) + 1;
+const JOURNAL_SOCKET: &str = "/run/systemd/journal/socket";
 
 /// Serves the socket until this worker exits.
 pub async fn serve(
@@ -63,9 +64,23 @@ async fn handle_connection(
                 unit, service, %error,
                 "refusing to let the unit start, because it would have no secrets"
             );
+            log_for_unit(&unit, &error.to_string());
             connection.write_all(&vec![b'\n'; OVERSIZED_CREDENTIAL_BYTES]).await
         }
     }
+}
+
+/// Puts the reason into `systemctl status UNIT`, where systemd itself only says "Protocol error".
+fn log_for_unit(unit: &str, reason: &str) {
+    let [unit, reason] = [unit, reason].map(|text| text.replace(char::is_control, " "));
+    let entry = format!(
+        "MESSAGE={reason}\nPRIORITY=3\nSYSLOG_IDENTIFIER=keyhole\nOBJECT_SYSTEMD_UNIT={unit}\n"
+    );
+    // The node's own log has the reason too, so a missing or busy journal does not matter.
+    let _ = UnixDatagram::unbound().and_then(|socket| {
+        socket.set_nonblocking(true)?;
+        socket.send_to(entry.as_bytes(), JOURNAL_SOCKET)
+    });
 }
 
 /// The unit and the credential's name, from the address to which systemd binds its end:

@@ -53,6 +53,7 @@ pub(crate) fn initial_commands() -> Vec<Command> {
             id: fixtures::service(),
             name: "web".parse().expect("it is a name"),
             spec: ServiceRequest {
+                any_node: false,
                 labels: Labels::default(),
                 grants: vec![grant],
                 constraints: Vec::new(),

@@ -326,14 +326,10 @@ fn an_untrusted_issuer_and_a_retiring_ca_are_reported() {
     assert_says(&cluster.keyhole(["status", "--check"]), 0, "OPEN LOGIN");
     cluster.ok(["operator", "rm", "wide"]);
 
-    // The question comes before any request to the issuer.
-    let open = format!(
-        "{} -H unix://{} operator create open --role writer --audience a \
-         --issuer https://agent.buildkite.com --claim pipeline_slug=deploy",
-        keyhole_tests::keyhole_binary().display(),
-        cluster.socket().display()
-    );
-    assert_says(&crate::cli::terminal::at_terminal(&open, &[], "n\n"), 1, "names the owner");
+    // The refusal comes before any request to the issuer.
+    let open = "operator create open --role writer --audience a \
+        --issuer https://agent.buildkite.com --claim pipeline_slug=deploy";
+    assert_says(&cluster.keyhole(open.split(' ')), 1, "owner");
     assert_eq!(cluster.ok(["operator", "ls", "-q"]), "");
 
     team.bind(DEPLOY);

@@ -2,4 +2,5 @@
 
 mod key_files;
 pub(crate) mod login;
+mod machines;
 pub(crate) mod operators;

@@ -118,7 +118,7 @@ fn roles_are_enforced_through_a_follower() {
         writer.ok_with(&["secret", "rotate", "--wait", "web-a", "-"], b"next"),
         "web-a: version 2\n"
     );
-    writer.ok(&["service", "create", "web-1", "--secret", "web-a"]);
+    writer.ok(&["service", "create", "--any-node", "web-1", "--secret", "web-a"]);
     assert_eq!(writer.ok(&["secret", "ls", "--format", "{{.Name}}"]), "web-a\n");
     writer.refused(
         &["secret", "create", "db2", "-"],
@@ -126,8 +126,11 @@ fn roles_are_enforced_through_a_follower() {
     );
     writer.refused(&["secret", "rotate", "db-1", "-"], "secret db-1 not found");
     writer.refused(&["secret", "inspect", "db-1"], "secret db-1 not found");
-    writer.refused(&["service", "create", "web-2", "--secret", "db-1"], "secret db-1 not found");
-    writer.refused(&["service", "create", "api"], "service api is not in the scope");
+    writer.refused(
+        &["service", "create", "--any-node", "web-2", "--secret", "db-1"],
+        "secret db-1 not found",
+    );
+    writer.refused(&["service", "create", "--any-node", "api"], "service api is not in the scope");
     let role = "operator ci is a writer with a scope, which may not do this";
     for words in [
         &["cluster", "status"][..],
@@ -188,7 +191,7 @@ fn removing_an_operator_cancels_their_waits_and_a_reused_name_is_a_new_identity(
     let managers = Cluster::start_many(3);
     let root = &managers[0];
     root.ok_with(["secret", "create", "pw", "-"], b"one");
-    root.ok(["service", "create", "web", "--secret", "pw"]);
+    root.ok(["service", "create", "--any-node", "web", "--secret", "pw"]);
     let mut node = root.node();
     let task = node.task("web");
     let gone = RemoteOperator::new(root, "ann", &["--role", "admin"], Some(&managers[2]));
@@ -399,9 +402,9 @@ fn a_root_ca_is_replaced_from_a_context() {
 
 #[test]
 #[ignore = "needs root"]
-fn a_context_certificate_expires_unless_renewed() {
+fn a_renewal_extends_a_certificate() {
     let machine = Cluster::start();
-    let ann = RemoteOperator::new(&machine, "ann", &["--role", "auditor", "--expiry", "1h"], None);
+    let ann = RemoteOperator::new(&machine, "ann", &["--role", "auditor"], None);
     let ends = || ann.ok(&["context", "inspect", "-f", "{{.ExpiresAt}}"]);
     let before = ends();
     wait::until("a later end", || {
@@ -415,28 +418,49 @@ fn a_context_certificate_expires_unless_renewed() {
     let listed = machine.ok(["operator", "inspect", "-f", "{{.ExpiresAt}}", "ann"]);
     assert_eq!(listed, ends());
     ann.ok(&["secret", "ls"]);
-    let short =
-        RemoteOperator::new(&machine, "bob", &["--role", "auditor", "--expiry", "10s"], None);
-    short.ok(&["secret", "ls"]);
-    wait::until("the end", || match short.keyhole(&["secret", "ls"], b"") {
-        output if output.code == 0 => Err("it holds still".to_owned()),
-        output => {
-            assert!(
-                output.stderr.contains("the certificate of context shop expired"),
-                "{}",
-                output.stderr
-            );
-            assert!(output.stderr.contains("remove operator bob"), "{}", output.stderr);
-            Ok(())
-        }
+}
+
+#[test]
+#[ignore = "needs root"]
+fn access_ends_at_its_expiry_until_an_admin_without_one_moves_it() {
+    let cluster = Cluster::start();
+    let ann = RemoteOperator::new(&cluster, "ann", &["--role", "admin", "--expiry", "3d"], None);
+    let out = cluster.test_env().dir().join("bob").display().to_string();
+    let create = ["operator", "create", "bob", "--role", "auditor", "--out", &out];
+    for outlasting in [
+        &create[..],
+        &[&create[..], &["--expiry", "4d"]].concat(),
+        &["operator", "update", "ann", "--expiry", "1d"],
+        &["cluster", "join-token", "node", "--expiry", "never"],
+    ] {
+        ann.refused(outlasting, "your own access ends on 20");
+    }
+    ann.ok(&[&create[..], &["--expiry", "2d"]].concat());
+    ann.ok(&["operator", "renew"]);
+
+    cluster.ok(["operator", "update", "ann", "--expiry", "1s"]);
+    wait::until("the end", || match ann.keyhole(&["secret", "ls"], b"").code {
+        0 => Err("it still has access".to_owned()),
+        _ => Ok(()),
     });
-    let file = machine.test_env().dir().join("never");
-    let never = file.to_str().unwrap();
-    let words =
-        ["operator", "create", "eve", "--role", "admin", "--expiry", "2years", "--out", never];
-    let long = machine.refused(words);
-    assert!(long.contains("out of range"), "{long}");
-    assert!(!file.exists(), "nothing is left of it");
+    ann.refused(&["secret", "ls"], "has ended on 20");
+    ann.refused(&["operator", "renew"], "has ended on 20");
+    assert!(cluster.ok(["status"]).contains("keyhole operator update --expiry 30d ann"));
+    cluster.ok(["operator", "update", "ann", "--expiry", "never"]);
+    ann.ok(&["secret", "ls"]);
+}
+
+#[test]
+#[ignore = "needs root"]
+fn a_scope_of_services_needs_one_of_secrets_if_the_role_can_grant() {
+    let cluster = Cluster::start();
+    let out = cluster.test_env().dir().join("key").display().to_string();
+    for role in ["writer", "admin"] {
+        let create = ["operator", "create", "ci", "--role", role, "--services=web*", "--out", &out];
+        assert!(cluster.refused(create).contains("--secrets '*'"));
+    }
+    RemoteOperator::new(&cluster, "ci", &["--role=writer", "--services=web*", "--secrets=*"], None);
+    RemoteOperator::new(&cluster, "watch", &["--role=auditor", "--services=web*"], None);
 }
 
 #[test]

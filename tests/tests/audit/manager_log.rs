@@ -310,7 +310,7 @@ fn a_full_disk_blocks_no_revocation_and_loses_no_event() {
     let disk = test_env.small_disk("m/audit", 1);
     let cluster = Cluster::start_on(Arc::clone(&test_env));
     cluster.ok_with(["secret", "create", "pw", "-"], b"v");
-    cluster.ok(["service", "create", "web", "--secret", "pw"]);
+    cluster.ok(["service", "create", "--any-node", "web", "--secret", "pw"]);
     let filler = disk.mount_point().join("filler");
     let mut file = fs::File::create(&filler).unwrap();
     while file.write_all(&[0; 4096]).is_ok() {}
@@ -544,7 +544,7 @@ fn the_audit_log_reserves_space_for_the_database_on_a_shared_disk() {
     let disk = test_env.small_disk("m", 64);
     let cluster = Cluster::start_on(Arc::clone(&test_env));
     cluster.ok_with(["secret", "create", "pw", "-"], b"v");
-    cluster.ok(["service", "create", "web", "--secret", "pw"]);
+    cluster.ok(["service", "create", "--any-node", "web", "--secret", "pw"]);
     let before = last_line(cluster.data());
     // Another program fills the disk, up to the last 4 MiB. That is half of the space that the
     // audit log leaves to the store.

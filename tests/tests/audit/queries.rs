@@ -515,7 +515,7 @@ fn reads_are_buffered_offline_and_logged_for_at_most_sixteen_names() {
 fn removed_files_and_damaged_lines_are_gaps_only_for_their_period() {
     let cluster = Cluster::start_with(Arc::new(TestEnv::new()), &["--audit-file-size", "128KiB"]);
     let _node = cluster.node_with(NodeOptions::default());
-    cluster.ok(["service", "create", "web"]);
+    cluster.ok(["service", "create", "--any-node", "web"]);
     cluster.create_secrets((0..500).map(|number| format!("s{number}")), b"v");
     let dir = cluster.data().join("audit");
     let first = dir.join("audit-000001.jsonl.gz");

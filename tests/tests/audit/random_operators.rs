@@ -105,7 +105,7 @@ impl Run {
         };
         let nodes: Vec<Node> = NODES.into_iter().map(join).collect();
         cluster.ok_with(["secret", "create", "tick", "-"], b"tick");
-        cluster.ok(["service", "create", "tick", "--secret", "tick"]);
+        cluster.ok(["service", "create", "--any-node", "tick", "--secret", "tick"]);
         let mut run = Self {
             tasks: Vec::new(),
             clocks: nodes.iter().map(|node| node.task("tick")).collect(),
@@ -248,7 +248,7 @@ impl Run {
             let constraint = self.pick(&["", "", "'node.labels.zone!=closed'"]);
             let serial = self.next_serial();
             text += &format!(
-                "[services.{service}]\nsecrets = [{grants}]\nconstraints = [{constraint}]\nlabels = {{ n = '{serial}' }}\n"
+                "[services.{service}]\nsecrets = [{grants}]\nconstraints = [{constraint}]\nany-node = true\nlabels = {{ n = '{serial}' }}\n"
             );
         }
         if self.act("service apply -f -", &text, services) {

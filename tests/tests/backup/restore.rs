@@ -60,7 +60,7 @@ fn nodes_reject_a_cluster_restored_from_before_a_ca_rotation() {
     let mut cluster = Cluster::start();
     cluster.ok(["cluster", "update", "--cert-expiry", "60s"]);
     cluster.ok_with(["secret", "create", "pw", "-"], b"first");
-    cluster.ok(["service", "create", "web", "--secret", "pw"]);
+    cluster.ok(["service", "create", "--any-node", "web", "--secret", "pw"]);
     let node = cluster.node();
     let task = node.task("web");
     let phrase = passphrase(&cluster);
@@ -146,6 +146,7 @@ fn nodes_reconnect_automatically_to_a_restored_cluster() {
     first.ok([
         "service",
         "create",
+        "--any-node",
         "web",
         "--secret",
         "pw",
@@ -259,7 +260,14 @@ fn cli_output_is_identical_after_a_restore() {
     cluster.ok_with(["secret", "rotate", "pw", "-"], b"two");
     cluster.ok_with(["secret", "rotate", "pw", "-"], b"three");
     cluster.ok(["secret", "rollback", "pw"]);
-    cluster.ok(["service", "create", "web", "--secret", "source=pw,target=t,uid=7,version=1"]);
+    cluster.ok([
+        "service",
+        "create",
+        "--any-node",
+        "web",
+        "--secret",
+        "source=pw,target=t,uid=7,version=1",
+    ]);
     let mut node = cluster.node();
     let task = node.task("web");
     let file = cluster.test_env().dir().join("b.age");
@@ -408,7 +416,7 @@ fn a_backup_can_be_checked_while_its_cluster_runs() {
     let mut cluster = Cluster::start();
     cluster.ok_with(["secret", "create", "pw", "-"], MARKER);
     cluster.ok_with(["secret", "create", "other", "-"], MARKER);
-    cluster.ok(["service", "create", "web", "--secret", "pw"]);
+    cluster.ok(["service", "create", "--any-node", "web", "--secret", "pw"]);
     let file = cluster.test_env().dir().join("b.age");
     let phrase = passphrase(&cluster);
     cluster.ok(["cluster", "backup", "--passphrase-file", text(&phrase), text(&file)]);
@@ -611,7 +619,7 @@ fn force_new_cluster_recovers_from_one_of_three_managers() {
     let mut managers = Cluster::start_many(3);
     let node = managers[0].node();
     managers[0].ok_with(["secret", "create", "pw", "-"], b"first");
-    managers[0].ok(["service", "create", "web", "--secret", "pw"]);
+    managers[0].ok(["service", "create", "--any-node", "web", "--secret", "pw"]);
     let task = node.task("web");
     let refused = Cluster::start().keyhole(["manager", "run", "--init", "--force-new-cluster"]);
     assert!(refused.stderr.contains("cannot be used with"), "{}", refused.stderr);

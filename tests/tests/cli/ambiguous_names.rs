@@ -10,7 +10,7 @@ fn a_short_id_prefix_cannot_change_remove_or_grant() {
     let machine = Machine::start();
     let cluster = &machine.cluster;
     let secret = cluster.ok_with(["secret", "create", "pw", "-"], b"hunter2");
-    let service = cluster.ok(["service", "create", "web", "--secret", "pw"]);
+    let service = cluster.ok(["service", "create", "--any-node", "web", "--secret", "pw"]);
     let node = cluster.ok(["node", "ls", "-q"]);
     let probe = machine.task("web");
     let task = machine.node.ok(["task", "ls", "-q"]);
@@ -30,7 +30,14 @@ fn a_short_id_prefix_cannot_change_remove_or_grant() {
         refused(&["secret", "update", "--label-add", "a=b", s], "secret", s);
         refused(&["secret", "rm", s], "secret", s);
         refused(
-            &["service", "create", "other", "--secret", &format!("source={s},target=x")],
+            &[
+                "service",
+                "create",
+                "--any-node",
+                "other",
+                "--secret",
+                &format!("source={s},target=x"),
+            ],
             "secret",
             s,
         );
@@ -49,7 +56,14 @@ fn a_short_id_prefix_cannot_change_remove_or_grant() {
     }
     // A grant needs the whole id.
     refused(
-        &["service", "create", "other", "--secret", &format!("source={},target=x", &secret[..24])],
+        &[
+            "service",
+            "create",
+            "--any-node",
+            "other",
+            "--secret",
+            &format!("source={},target=x", &secret[..24]),
+        ],
         "secret",
         &secret[..24],
     );
@@ -68,7 +82,14 @@ fn a_short_id_prefix_cannot_change_remove_or_grant() {
         cluster.ok(["node", "ls", "--format", "{{.Hostname}}"])
     );
     assert_eq!(machine.node.ok(["task", "rm", &task[..12]]), format!("{task}\n"));
-    cluster.ok(["service", "create", "by-id", "--secret", &format!("source={secret},target=x")]);
+    cluster.ok([
+        "service",
+        "create",
+        "--any-node",
+        "by-id",
+        "--secret",
+        &format!("source={secret},target=x"),
+    ]);
     assert_eq!(cluster.ok(["service", "rm", &service[..12], "by-id"]), "web\nby-id\n");
     assert_eq!(cluster.ok(["secret", "rm", secret]), "pw\n");
 }

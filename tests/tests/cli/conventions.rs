@@ -44,7 +44,7 @@ fn objects_resolve_by_id_then_name_then_id_prefix() {
 fn a_label_update_changes_only_labels() {
     let cluster = Cluster::start();
     cluster.ok_with(["secret", "create", "-l", "env=prod", "-l", "old", "pw", "-"], b"v");
-    cluster.ok(["service", "create", "web", "-l", "tier=front", "--secret", "pw"]);
+    cluster.ok(["service", "create", "--any-node", "web", "-l", "tier=front", "--secret", "pw"]);
     let labels = |noun: &str, name: &str| {
         json(&cluster.ok([noun, "inspect", "--format", "{{json .Spec.Labels}}", name]))
     };
@@ -105,7 +105,7 @@ fn service_rollback_toggles_between_the_last_two_specs() {
     let cluster = Cluster::start();
     cluster.ok_with(["secret", "create", "pw", "-"], b"v");
     cluster.ok_with(["secret", "create", "key", "-"], b"v");
-    cluster.ok(["service", "create", "web", "--secret", "pw", "-l", "a=1"]);
+    cluster.ok(["service", "create", "--any-node", "web", "--secret", "pw", "-l", "a=1"]);
     let refused = cluster.refused(["service", "rollback", "web"]);
     assert!(refused.contains("web") && refused.contains("previous"), "{refused}");
     let change =
@@ -131,7 +131,7 @@ fn service_rollback_toggles_between_the_last_two_specs() {
 fn json_errors_are_one_object_per_failure() {
     let cluster = Cluster::start();
     cluster.ok_with(["secret", "create", "used", "-"], b"v");
-    cluster.ok(["service", "create", "web", "--secret", "used"]);
+    cluster.ok(["service", "create", "--any-node", "web", "--secret", "used"]);
     let output = |args: &[&str]| cluster.keyhole(["--output", "json"].iter().chain(args));
     let lines = |output: &CommandOutput| output.stderr.lines().map(json).collect::<Vec<_>>();
     let failed = output(&["secret", "rm", "none", "used"]);
@@ -146,7 +146,7 @@ fn json_errors_are_one_object_per_failure() {
         (&["secret", "create", "x", "/nonexistent"], "FAILED", Some("x")),
         (&["secret", "rotate", "none", "/etc/hostname"], "NOT_FOUND", Some("none")),
         (&["secret", "rollback", "used"], "FAILED_PRECONDITION", Some("used")),
-        (&["service", "create", "web"], "ALREADY_EXISTS", Some("web")),
+        (&["service", "create", "--any-node", "web"], "ALREADY_EXISTS", Some("web")),
         (&["node", "update", "--label-add", "a=b", "n"], "NOT_FOUND", Some("n")),
         (&["secret", "ls", "--format", "{{.Nothing}}"], "USAGE", None),
         (&["secret", "lss"], "USAGE", None),
@@ -164,9 +164,15 @@ fn json_errors_are_one_object_per_failure() {
     command.args(["--host", "unix:///nonexistent", "--output", "json", "secret", "ls"]);
     let said = lines(&run(command, b""));
     assert_eq!((said.len(), &said[0]["code"]), (1, &"FAILED".into()), "{said:?}");
-    let warned = output(&["service", "create", "api", "--secret", "used"]);
+    let warned = output(&[
+        "service",
+        "create",
+        "api",
+        "--constraint=node.hostname==a",
+        "--constraint=node.hostname==b",
+    ]);
     assert_eq!(warned.code, 0);
-    assert!(lines(&warned)[0]["warning"].as_str().unwrap().contains("no constraint"), "{warned:?}");
+    assert!(lines(&warned)[0]["warning"].as_str().unwrap().contains("cannot run"), "{warned:?}");
     let failed = output(&["run", "--service", "web", "--", "keyhole-no-such-command"]);
     assert_eq!((failed.code, lines(&failed)[0]["exit"].as_i64()), (127, Some(127)));
 }
@@ -289,7 +295,16 @@ fn format_templates_match_docker() {
 #[ignore = "needs root"]
 fn options_about_starting_containers_change_nothing() {
     let cluster = Cluster::start();
-    cluster.ok(["service", "create", "-d", "--quiet", "--with-registry-auth", "--name", "web"]);
+    cluster.ok([
+        "service",
+        "create",
+        "--any-node",
+        "-d",
+        "--quiet",
+        "--with-registry-auth",
+        "--name",
+        "web",
+    ]);
     cluster.ok(["service", "update", "--detach=false", "--label-add", "a=b", "web"]);
     assert_eq!(cluster.ok(["service", "update", "--force", "web"]), "web\n");
     cluster.refused(["service", "update", "--force", "missing"]);

@@ -117,7 +117,7 @@ fn a_secret_in_use_cannot_be_removed() {
     cluster.ok_with(["secret", "create", "pw", "-"], b"v");
     cluster.ok_with(["secret", "create", "free", "-"], b"v");
     for service in ["web", "api"] {
-        cluster.ok(["service", "create", service, "--secret", "pw"]);
+        cluster.ok(["service", "create", "--any-node", service, "--secret", "pw"]);
     }
     let refused = cluster.refused(["secret", "rm", "pw"]);
     for part in ["pw", "web", "api", "in use"] {
@@ -195,15 +195,20 @@ fn services_enforce_the_grant_rules() {
     machine.secret("pw", "hunter2");
     machine.secret("key", "k");
     let long = "source=pw,target=db/pw,uid=1000,gid=1000,mode=0400";
-    let output = cluster
-        .keyhole(["service", "create", "--name", "web", "--secret", long, "--secret", "key"]);
+    let output = cluster.keyhole([
+        "service",
+        "create",
+        "--any-node",
+        "--name",
+        "web",
+        "--secret",
+        long,
+        "--secret",
+        "key",
+    ]);
     assert_eq!(output.code, 0, "{}", output.stderr);
     assert!(is_id(output.stdout.trim_end()), "{}", output.stdout);
-    assert!(
-        output.stderr.contains("constraint"),
-        "any node may run it, and that is said: {}",
-        output.stderr
-    );
+    assert_eq!(output.stderr, "");
     let task = machine.task("web");
     let stat = task.stat(machine.secret_path("db/pw")).unwrap();
     assert_eq!((stat.uid, stat.gid, stat.mode & 0o7777), (1000, 1000, 0o400));
@@ -273,10 +278,6 @@ fn constraints_decide_which_nodes_hold_a_task() {
         task.text(machine.secret_path("pw")) == Ok("hunter2".into())
     });
 
-    cluster.ok(["service", "create", "free", "--secret", "pw"]);
-    cluster.ok(["cluster", "update", "--unconstrained", "deny"]);
-    let failed = machine.node.try_task("free", &["--wait", "3s"]).unwrap_err();
-    assert!(failed.stderr.contains("constraint"), "{failed:?}");
     let refused = cluster.refused(["service", "update", "web", "--constraint-add", "node.role==x"]);
     assert!(refused.contains("node.role"), "{refused}");
 }

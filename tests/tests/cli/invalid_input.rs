@@ -32,7 +32,7 @@ fn assert_fails(cluster: &Cluster, args: &[&str], stdin: &[u8], code: i32, parts
 fn cluster() -> Cluster {
     let cluster = Cluster::start();
     cluster.ok_with(["secret", "create", "pw", "-"], b"v");
-    cluster.ok(["service", "create", "web", "--secret", "pw"]);
+    cluster.ok(["service", "create", "--any-node", "web", "--secret", "pw"]);
     cluster
 }
 
@@ -232,7 +232,7 @@ fn invalid_grants_are_rejected() {
         ("source=none", &["none not found"]),
         ("source=a\nb", &["name"]),
     ] {
-        let words = ["service", "create", "new", "--secret", spec];
+        let words = ["service", "create", "--any-node", "new", "--secret", spec];
         assert_fails(&cluster, &words, b"", REFUSED, parts);
         let words = ["service", "update", "web", "--secret-add", spec];
         assert_fails(&cluster, &words, b"", REFUSED, parts);
@@ -248,7 +248,7 @@ fn invalid_grants_are_rejected() {
         [("source=pw,target=a\\u0000b", "control character"), ("source=p\\u0000w", "secret name")]
     {
         std::fs::write(&file, format!("[service.create]\nsecret = [\"{spec}\"]\n")).unwrap();
-        let words = ["--config", file.to_str().unwrap(), "service", "create", "new"];
+        let words = ["--config", file.to_str().unwrap(), "service", "create", "--any-node", "new"];
         assert_fails(&cluster, &words, b"", REFUSED, &[part]);
     }
     let words = ["service", "update", "web", "--secret-add", "source=pw,target=pw/x"];

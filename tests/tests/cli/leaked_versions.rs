@@ -14,7 +14,7 @@ fn a_rollback_or_a_pin_asks_at_a_terminal_and_warns_elsewhere() {
         output.stderr.matches("marked as leaked").count()
     };
     warnings("secret create --generate pw");
-    warnings("service create web --secret pw");
+    warnings("service create web --any-node --secret pw");
     warnings("secret rotate --generate --no-fallback pw");
     warnings("secret rotate --generate pw");
     let marks = cluster.keyhole(["secret", "history", "--format={{.Version}}={{.Leaked}}", "pw"]);
@@ -28,7 +28,7 @@ fn a_rollback_or_a_pin_asks_at_a_terminal_and_warns_elsewhere() {
         format!("{} -H unix://{}", keyhole_binary().display(), cluster.socket().display());
     for line in [
         "secret rollback --to 1 pw",
-        "service create api --secret source=pw,version=1",
+        "service create api --any-node --secret source=pw,version=1",
         "service update web --secret-add source=pw,version=1",
     ] {
         let declined = at_terminal(&format!("{keyhole} {line}"), &[], "n\n");

@@ -196,7 +196,7 @@ fn a_full_database_disk_loses_nothing_acknowledged() {
     let shown: Vec<&str> = shown.lines().collect();
     assert!(kept.iter().all(|name| shown.contains(&name.as_str())), "{kept:?} of {shown:?}");
     let grants = kept.iter().flat_map(|name| ["--secret", name]);
-    cluster.ok(["service", "create", "web"].into_iter().chain(grants));
+    cluster.ok(["service", "create", "--any-node", "web"].into_iter().chain(grants));
     let node = cluster.node();
     let task = node.task("web");
     for (number, name) in kept.iter().enumerate() {

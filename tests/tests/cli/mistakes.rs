@@ -17,12 +17,13 @@ const TRANSCRIPT: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/fixtures/mistakes
 const VALUES: [&str; 3] = ["hunter2", "hunter3", "newpassword"];
 
 /// Patterns for what differs from run to run, and their replacements.
-const VARIABLE_PARTS: [(&str, &str); 6] = [
+const VARIABLE_PARTS: [(&str, &str); 7] = [
     (r"\bKH-\d-[0-9a-z-]+", "<token>"),
     (r"\b[0-9a-z]{25}\b", "<id>"),
     // A random id can start with a wrong name, such as the `1` in `secret rollback db 1`.
     (r"(not found): it is only the beginning of an id; give the name, or [a-z0-9 ]+", "${1}"),
     (r"\d{4}-\d\d-\d\dT[0-9:.]+Z", "<time>"),
+    (r"\d{4}-\d\d-\d\d \d\d:\d\d UTC", "<time>"),
     (r"(?i:less than a second|about a minute|\d+ seconds?|\d+ minutes?) ago", "<time>"),
     // The width of a column depends on the times in it.
     (r"(\S) {3,}", "${1}   "),
@@ -166,8 +167,8 @@ fn following_the_advice_of_secret_rm_removes_the_secret() {
     let cluster = keyhole_tests::Cluster::start();
     cluster.ok_with(["secret", "create", "db", "-"], br#"{"user": "shop"}"#);
     cluster.ok_with(["secret", "apply", "--template", "url", "-"], br#"{{ secret "db" }}"#);
-    cluster.ok(["service", "create", "old", "--secret", "source=db,version=1"]);
-    cluster.ok(["service", "create", "web", "--secret", "source=db,field=user"]);
+    cluster.ok(["service", "create", "--any-node", "old", "--secret", "source=db,version=1"]);
+    cluster.ok(["service", "create", "--any-node", "web", "--secret", "source=db,field=user"]);
     // The grants go first, and then the previous specs.
     for _ in 0..2 {
         let advice = cluster.keyhole(["secret", "rm", "db"]).stderr;

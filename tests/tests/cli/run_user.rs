@@ -26,7 +26,7 @@ fn an_ordinary_user_gets_variables_only_in_a_unit_of_the_service() {
     ];
     let systemd = Systemd::boot(&test_env, &units);
     systemd.start_manager("one");
-    systemd.ok("keyhole service create other --secret pw");
+    systemd.ok("keyhole service create other --any-node --secret pw");
     systemd.ok("keyhole service update web --on-rotate restart --update-monitor 1s");
     systemd.ok("systemctl start user dynamic");
     systemd.wait_until("both units", "cd /tmp/test && grep -x one user && grep -x one dynamic");

@@ -25,7 +25,7 @@ fn simultaneous_updates_all_succeed_and_none_is_lost() {
     let cluster = Cluster::start();
     cluster.ok(["secret", "create", "--generate", "db"]);
     cluster.ok_with(["secret", "create", "login", "-"], br#"{"user": "shop"}"#);
-    cluster.ok(["service", "create", "web"]);
+    cluster.ok(["service", "create", "--any-node", "web"]);
 
     for grant in ["db", "source=login,field=user,target=user", "source=db,window=1m"] {
         update_together(&cluster, vec![format!("--secret-add {grant}"); 12]);

@@ -408,21 +408,16 @@ fn revoking_files_from_running_tasks_needs_confirmation() {
     assert!(
         cluster.keyhole(prune.split(' ').chain(["--dry-run"])).stderr.contains("loses its files")
     );
-    let deny = "cluster update --unconstrained deny";
     let of_web = "1 task of service web loses its files now. Continue? [y/N] ";
     let of_node = format!("1 task on node {} loses its files now. Continue? [y/N] ", node.trim());
     let settings = || {
         cluster.ok(["service", "ls", "--format", "{{.Name}} {{.Tasks}}"])
             + &cluster.ok(["node", "ls", "--format", "{{.Availability}}"])
-            + &cluster.ok(["cluster", "status", "--format", "{{.Unconstrained}}"])
     };
     let before = settings();
-    for (words, prompt) in [
-        ("service rm web idle web", of_web),
-        (&drain, of_node.as_str()),
-        (deny, of_web),
-        (&prune, of_web),
-    ] {
+    for (words, prompt) in
+        [("service rm web idle web", of_web), (&drain, of_node.as_str()), (&prune, of_web)]
+    {
         for answer in ["\n", "n\n", "yess\n", "\x04"] {
             let (shown, done) = run_with_confirmation(cluster, words, answer);
             assert!(!done && shown.contains(prompt), "{words}: {shown}");
@@ -430,9 +425,8 @@ fn revoking_files_from_running_tasks_needs_confirmation() {
             assert_eq!(settings(), before, "{words}");
         }
     }
-    let allow = "cluster update --unconstrained allow";
     for (words, undo) in
-        [(deny, allow), (&drain, &drain.replace("drain", "active")), ("service rm web", "")]
+        [(drain.as_str(), drain.replace("drain", "active").as_str()), ("service rm web", "")]
     {
         let (shown, done) = run_with_confirmation(cluster, words, "y\n");
         assert!(done && shown.contains("Continue? [y/N] "), "{words}: {shown}");
@@ -444,7 +438,7 @@ fn revoking_files_from_running_tasks_needs_confirmation() {
         }
     }
     drop(task);
-    for words in ["service rm idle", "service rm empty", deny, &drain] {
+    for words in ["service rm idle", "service rm empty", &drain] {
         let (shown, done) = run_with_confirmation(cluster, words, "");
         assert!(done && !shown.contains("Continue"), "no task loses anything: {shown}");
     }

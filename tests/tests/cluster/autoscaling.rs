@@ -50,17 +50,16 @@ fn a_machine_joins_early_expires_returns_and_shuts_down() {
 
 #[test]
 #[ignore = "needs root"]
-fn a_connected_node_keeps_its_name_until_it_is_replaced() {
+fn a_node_that_is_off_keeps_its_name_until_it_is_replaced() {
     let cluster = Cluster::start();
     let mut first = cluster.node_with(named("db"));
     cluster.ok_with(["secret", "create", "pw", "-"], b"v");
     cluster.ok(["service", "create", "db", "--secret", "pw", "--constraint", "node.hostname==db"]);
-    cluster.ok(["cluster", "update", "--unconstrained", "deny"]);
     assert!(first.try_task("db", &[]).is_ok());
 
-    let mut second = cluster.node_with(named("DB"));
-    assert!(second.supervisor().log().contains("a connected node is already named DB"));
     first.stop(Signal::TERM);
+    let mut second = cluster.node_with(named("DB"));
+    assert!(second.supervisor().log().contains("and run: keyhole node replace"));
     wait_for_status(&cluster, "node_away");
     wait_for_status(&cluster, "keyhole node replace");
     assert!(second.try_task("db", &[]).is_err());
@@ -128,7 +127,7 @@ fn a_node_with_a_labelled_token_replaces_one_that_was_admitted_by_its_name() {
         ("listed", "--constraint=node.hostname in old,other"),
         ("quoted", "--constraint=node.hostname in old,it's;--constraint=node.labels.role==app"),
     ] {
-        cluster.ok(["service", "create", service, "--secret=pw"]
+        cluster.ok(["service", "create", "--any-node", service, "--secret=pw"]
             .into_iter()
             .chain(constraints.split(';')));
     }

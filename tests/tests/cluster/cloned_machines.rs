@@ -31,7 +31,7 @@ fn wait_for_trouble(node: &Node, words: &str) {
 #[ignore = "needs root"]
 fn every_manager_refuses_the_clone_of_a_connected_node() {
     let managers = Cluster::start_many(3);
-    managers[0].ok(["service", "create", "web"]);
+    managers[0].ok(["service", "create", "--any-node", "web"]);
     let node = managers[0].node();
     let _task = node.task("web");
     let copy = start_clone(&managers[0], &node);
@@ -55,7 +55,7 @@ fn a_cloned_node_does_not_disturb_the_originals_tasks() {
     let mut managers = vec![first];
     managers.extend([managers[0].join(), managers[0].join()]);
     managers[0].ok_with(["secret", "create", "pw", "-"], b"v");
-    managers[0].ok(["service", "create", "web", "--secret", "pw"]);
+    managers[0].ok(["service", "create", "--any-node", "web", "--secret", "pw"]);
     let node = managers[0].node();
     let task = node.task("web");
     let connected = || node.ok(["node", "status", "--format", "{{.Manager}}"]).trim().to_owned();
@@ -151,7 +151,7 @@ fn a_refused_recovery_does_not_let_the_copy_vote() {
 fn the_rotator_of_a_copy_waits_until_a_manager_accepts_its_node() {
     let cluster = Cluster::start();
     let mut node = cluster.node();
-    cluster.ok(["service", "create", "web"]);
+    cluster.ok(["service", "create", "--any-node", "web"]);
     drop(node.task("web"));
     let copy = start_clone(&cluster, &node);
     let test_env = cluster.test_env();

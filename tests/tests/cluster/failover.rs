@@ -17,7 +17,7 @@ use rustix::process::{Resource, Rlimit, Signal, getrlimit, setrlimit};
 fn a_node_unknown_to_a_lagging_manager_keeps_its_files() {
     let mut managers = Cluster::start_many(3);
     managers[0].ok_with(["secret", "create", "pw", "-"], b"v");
-    managers[0].ok(["service", "create", "web", "--secret", "pw"]);
+    managers[0].ok(["service", "create", "--any-node", "web", "--secret", "pw"]);
     managers[2].stop(Signal::TERM);
     let node = managers[0].node();
     let task = node.task("web");
@@ -53,7 +53,7 @@ fn a_node_unknown_to_a_lagging_manager_keeps_its_files() {
 fn nodes_fail_over_from_a_hung_manager_within_a_second_and_fail_back() {
     let mut managers = Cluster::start_many(3);
     managers[0].ok_with(["secret", "create", "pw", "-"], b"none");
-    managers[0].ok(["service", "create", "web", "--secret", "pw"]);
+    managers[0].ok(["service", "create", "--any-node", "web", "--secret", "pw"]);
     let nodes: Vec<_> = (0..6).map(|at| managers[at % 3].node()).collect();
     let tasks: Vec<_> = nodes.iter().map(|node| node.task("web")).collect();
     let on = |at: usize| nodes[at].ok(["node", "status", "--format", "{{.Manager}}"]);
@@ -154,7 +154,7 @@ fn a_node_of_a_large_cluster_gives_a_silent_manager_some_seconds() {
     };
     (1..100).for_each(join);
     managers[0].ok_with(["secret", "create", "pw", "-"], b"first");
-    managers[0].ok(["service", "create", "web", "--secret", "pw"]);
+    managers[0].ok(["service", "create", "--any-node", "web", "--secret", "pw"]);
     let mut node = managers[0].node();
     let task = node.task("web");
     let mut streams = || node.supervisor().log().matches("stream of assignments open").count();
@@ -203,7 +203,7 @@ fn a_node_of_a_large_cluster_gives_a_silent_manager_some_seconds() {
 fn a_manager_without_a_quorum_disconnects_its_nodes_and_tasks_keep_reading() {
     let mut managers = Cluster::start_many(3);
     managers[0].ok_with(["secret", "create", "pw", "-"], b"v");
-    managers[0].ok(["service", "create", "web", "--secret", "pw"]);
+    managers[0].ok(["service", "create", "--any-node", "web", "--secret", "pw"]);
     let node = managers[0].node();
     let task = node.task("web");
     let on = node.ok(["node", "status", "--format", "{{.Manager}}"]);
@@ -250,7 +250,7 @@ fn a_node_of_a_large_cluster_connects_once_at_each_start() {
     let managers = Cluster::start_many(2);
     let cluster = &managers[0];
     cluster.ok_with(["secret", "create", "pw", "-"], b"v");
-    cluster.ok(["service", "create", "web", "--secret", "pw"]);
+    cluster.ok(["service", "create", "--any-node", "web", "--secret", "pw"]);
     make_large(cluster);
 
     let mut node = cluster.node();

@@ -118,7 +118,12 @@ fn a_service_works_with_all_its_limits_at_once() {
             .map(grant)
             .chain((0..constraints).map(constraint))
             .chain((0..labels).map(label));
-        cluster.keyhole(["service", "create", "web"].map(str::to_owned).into_iter().chain(options))
+        cluster.keyhole(
+            ["service", "create", "--any-node", "web"]
+                .map(str::to_owned)
+                .into_iter()
+                .chain(options),
+        )
     };
     assert_refused(create([1001, 1, 1]), "000");
     assert_refused(create([1, 129, 1]), "128");
@@ -134,8 +139,9 @@ fn the_audit_log_keeps_every_fact_of_a_very_large_change() {
     let input = |number: usize| format!("{number:064}");
     cluster.create_secrets((0..256).map(input), b"x");
     assert_succeeds(apply_template(&cluster, "app.env", &placeholders((0..256).map(input))));
-    let services: String =
-        (0..60).map(|number| format!("[services.s{number}]\nsecrets = ['app.env']\n")).collect();
+    let services: String = (0..60)
+        .map(|number| format!("[services.s{number}]\nany-node = true\nsecrets = ['app.env']\n"))
+        .collect();
     cluster.ok(["service", "apply", "-f", &write(&cluster, "services.toml", services)]);
 
     let log = fs::read_to_string(cluster.data().join("audit/audit-000001.jsonl")).unwrap();

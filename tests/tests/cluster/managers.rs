@@ -103,7 +103,7 @@ fn concurrent_label_updates_through_different_managers_are_not_lost() {
 fn a_change_reaches_tasks_connected_to_any_manager() {
     let mut managers = Cluster::start_many(3);
     managers[0].ok_with(["secret", "create", "pw", "-"], b"0");
-    managers[0].ok(["service", "create", "web", "--secret", "pw"]);
+    managers[0].ok(["service", "create", "--any-node", "web", "--secret", "pw"]);
     let nodes: Vec<_> = managers.iter().map(Cluster::node).collect();
     let tasks: Vec<_> = nodes.iter().map(|node| node.task("web")).collect();
     let shown = |value: &str| {
@@ -324,7 +324,7 @@ fn clients_learn_the_outcome_when_the_leader_is_killed() {
 fn a_rolling_restart_loses_no_write_and_no_read() {
     let mut managers = Cluster::start_many(3);
     managers[0].ok_with(["secret", "create", "pw", "-"], b"0");
-    managers[0].ok(["service", "create", "web", "--secret", "pw"]);
+    managers[0].ok(["service", "create", "--any-node", "web", "--secret", "pw"]);
     let node = managers[0].node();
     let task = node.task("web");
     let sockets: Vec<_> = managers.iter().map(|m| m.socket().to_owned()).collect();
@@ -436,7 +436,7 @@ fn a_manager_that_was_offline_catches_up() {
         managers[by].ok(["audit", "verify", "--data-dir", managers[by].data().to_str().unwrap()]);
     assert!(!other.contains(skipped), "{other}");
     // This manager can also decrypt the values that came in the snapshot, and send them to nodes.
-    managers[away].ok(["service", "create", "web", "--secret", "s1-0"]);
+    managers[away].ok(["service", "create", "--any-node", "web", "--secret", "s1-0"]);
     let node = managers[away].node();
     let task = node.task("web");
     assert_eq!(task.slurp(node.path("s1-0")).unwrap(), vec![7; 450 << 10]);

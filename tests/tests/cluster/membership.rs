@@ -54,7 +54,7 @@ fn a_node_remembers_new_managers_across_a_reboot() {
     let mut managers = vec![Cluster::start()];
     let mut node = managers[0].node();
     managers[0].ok_with(["secret", "create", "pw", "-"], b"v");
-    managers[0].ok(["service", "create", "web", "--secret", "pw"]);
+    managers[0].ok(["service", "create", "--any-node", "web", "--secret", "pw"]);
     managers.extend([managers[0].join(), managers[0].join()]);
     let identity = node.data().join("identity");
     let address = managers[2].address().to_string();
@@ -206,7 +206,7 @@ fn a_manager_recovers_from_advertising_an_unreachable_address() {
 fn a_node_fails_over_to_managers_that_joined_later() {
     let mut managers = vec![Cluster::start()];
     managers[0].ok_with(["secret", "create", "pw", "-"], b"old");
-    managers[0].ok(["service", "create", "web", "--secret", "pw"]);
+    managers[0].ok(["service", "create", "--any-node", "web", "--secret", "pw"]);
     let node = managers[0].node();
     let task = node.task("web");
     for votes in [2, 3] {

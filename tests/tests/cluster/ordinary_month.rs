@@ -36,7 +36,6 @@ impl Month {
         cluster.ok(["node", "rm", "golden"]);
         cluster.ok(["cluster", "ca", "--rotate"]);
         wait_for_ca(&cluster, 1);
-        cluster.ok(["cluster", "update", "--unconstrained", "allow"]);
         let node =
             cluster.node_with(NodeOptions { env: clock.environment(), ..NodeOptions::default() });
         Self {
@@ -150,10 +149,10 @@ fn a_normal_month_is_quiet() {
     std::fs::write(month.shop.at("template"), r#"key={{ secret "pw" }}"#).unwrap();
     month.keyhole("secret apply --template settings template");
     month.keyhole(
-        "service create site --secret site.crt --secret site.key --secret settings --constraint \
+        "service create site --any-node --secret site.crt --secret site.key --secret settings --constraint \
          node.hostname!=other --on-rotate signal:HUP --update-monitor 1s",
     );
-    month.keyhole("operator create ann --role admin --expiry 20d --out ann.toml");
+    month.keyhole("operator create ann --role admin --out ann.toml");
     month.keyhole("context create ann --from ann.toml");
     let mut servers = vec![month.start_server(), month.start_server()];
     let rotator = month.start_rotator();

@@ -263,7 +263,7 @@ fn a_cluster_recovers_after_three_days_offline() {
 fn several_managers_recover_after_three_days_offline() {
     let mut managers = Cluster::start_many(4);
     managers[0].ok_with(["secret", "create", "pw", "-"], b"one");
-    managers[0].ok(["service", "create", "web", "--secret", "pw"]);
+    managers[0].ok(["service", "create", "--any-node", "web", "--secret", "pw"]);
     let mut node = managers[1].node();
     let task = node.task("web");
     let demoted = managers[3].address().to_string();

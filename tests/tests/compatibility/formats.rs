@@ -63,6 +63,13 @@ fn a_format_1_data_directory_opens_after_an_interrupted_rewrite() {
         std::fs::rename(test_env.dir().join(dir), test_env.dir().join("m")).unwrap();
         let cluster = Cluster::start_on(test_env);
         let node = cluster.node();
+        cluster.ok([
+            "service",
+            "update",
+            "--node-add",
+            cluster.ok(["node", "ls", "-q"]).trim(),
+            "web",
+        ]);
         assert_eq!(node.task("web").text(node.path("pw")), Ok("first".to_owned()), "{dir}");
         assert_eq!(cluster.ok(["cluster", "rotate-store-keys", "--wait"]), "store keys 2\n");
         // The audit log, the key file, one generation, and the notice for older programs.

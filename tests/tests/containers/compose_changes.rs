@@ -106,7 +106,6 @@ fn operator_settings_survive_changes_and_down() {
             Cluster::start(),
             "secrets: [pw, key], labels: {keyhole.on-rotate: 'signal:USR1'}",
         );
-        shop.machine.cluster.ok(["cluster", "update", "--unconstrained", "deny"]);
         shop.machine.secret("extra", "of the operator");
         shop.ok("up -d");
         let host = shop

@@ -84,7 +84,15 @@ fn rotation_during_a_copy() {
     Docker::hide_others();
     let machine = machine();
     machine.secret("pw", "one");
-    machine.cluster.ok(["service", "create", "web", "--secret", "pw", "--on-rotate=signal:HUP"]);
+    machine.cluster.ok([
+        "service",
+        "create",
+        "--any-node",
+        "web",
+        "--secret",
+        "pw",
+        "--on-rotate=signal:HUP",
+    ]);
     let docker = Docker::start(machine.node.test_env());
     docker.ok(["volume", "create", "-d", "keyhole", "web"]);
     let serve = |name| {

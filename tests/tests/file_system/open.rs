@@ -212,6 +212,7 @@ fn s54() {
     let refused = machine.cluster.refused([
         "service",
         "create",
+        "--any-node",
         "suid",
         "--secret",
         "source=program,mode=4555",

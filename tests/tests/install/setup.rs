@@ -26,6 +26,7 @@ fn one_command_creates_a_cluster_and_another_adds_a_machine() {
     let one = Systemd::boot(&first, &[]);
     let two = Systemd::boot(&second, &[]);
     one.connect(&two);
+    two.ok("hostname two");
     let said = init(&one);
     let join = "keyhole cluster join 10.0.0.1:7070";
     assert!(said.contains(&format!("\n    {join}\n")), "{said}");
@@ -35,6 +36,8 @@ fn one_command_creates_a_cluster_and_another_adds_a_machine() {
     let token = one.ok("keyhole cluster join-token -q worker");
     let said = two.ok(&format!("printf '{token}' | {join}"));
     assert_eq!(said, "This machine has joined the cluster.\n");
+    assert_ne!(two.run(READ).code, 0);
+    one.ok("keyhole service update --node-add two web");
     assert_eq!(two.ok(READ), "correct horse");
     let again = two.run(&format!("printf '{token}' | {join}"));
     assert!(again.stderr.contains("this machine already belongs to a cluster"), "{again:?}");
@@ -245,7 +248,8 @@ fn a_systemd_with_its_own_namespaces_is_a_machine_and_callers_from_outside_get_n
     let test_env = TestEnv::new();
     let machine = Systemd::boot(&test_env, &[]);
     // WSL2 also leaves its mounts private.
-    machine.ok("! test -e /etc/default/keyhole && mount --make-rprivate /");
+    machine.ok("! test -s /etc/default/keyhole && mount --make-rprivate /");
+    assert_eq!(machine.ok("stat -c '%a %G' /etc/default/keyhole"), "640 keyhole-manager\n");
     init(&machine);
     machine.ok("systemd-run -q keyhole run --service web -- sleep 999");
     let task = machine.wait_until("the task", "pgrep -x sleep");
@@ -275,6 +279,7 @@ fn init_and_join_change_nothing_if_the_node_cannot_start() {
     let machine = Systemd::boot(&test_env, &[]);
     let changes =
         "set +e; find /var/lib/keyhole /etc/default/keyhole; systemctl is-enabled keyhole-manager";
+    machine.ok("rm /etc/default/keyhole");
     let before = machine.run(changes).stdout;
     let option = |line| format!("echo KEYHOLE_NODE_RUN_{line} > /etc/default/keyhole");
     let join = "keyhole cluster join 127.0.0.1:7070";

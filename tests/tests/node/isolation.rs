@@ -133,7 +133,7 @@ fn stress(options: NodeOptions, scale: &Scale) {
     for (service, files) in [("left", LEFT), ("right", RIGHT)] {
         let grants = files.map(|(path, n)| format!("source=s{n},target={path},mode=0444"));
         let grants = grants.iter().flat_map(|grant| ["--secret", grant]);
-        cluster.ok(["service", "create", service].into_iter().chain(grants));
+        cluster.ok(["service", "create", "--any-node", service].into_iter().chain(grants));
     }
     // As long as these two probes run, the two tasks do not end.
     let anchors = [node.task("left"), node.task("right")];

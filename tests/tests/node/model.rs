@@ -170,6 +170,7 @@ fn command(step: &Step, state: &State) -> Option<Command> {
             id: service(*n),
             name: name("v", *n).parse().unwrap(),
             spec: ServiceRequest {
+                any_node: false,
                 labels: Labels::default(),
                 grants: requests(grants),
                 constraints: constraints(zones),
@@ -184,6 +185,7 @@ fn command(step: &Step, state: &State) -> Option<Command> {
                 id: service(*n),
                 expected: index + u64::from(!fresh),
                 spec: ServiceRequest {
+                    any_node: false,
                     labels: Labels::default(),
                     grants: requests(grants),
                     constraints: constraints(zones),
@@ -221,7 +223,9 @@ fn command(step: &Step, state: &State) -> Option<Command> {
                 ..NodeChange::default()
             },
         },
-        Step::RemoveNode(n) => Command::RemoveNode { id: node(*n), is_forced: false },
+        Step::RemoveNode(n) => {
+            Command::RemoveNode { id: node(*n), is_forced: false, successor: None }
+        }
         Step::Deny(deny) => Command::ChangeCluster(ClusterChange {
             unconstrained: Some(if *deny {
                 UnconstrainedPolicy::Deny

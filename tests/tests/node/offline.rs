@@ -61,7 +61,14 @@ fn an_offline_task_is_revoked_as_soon_as_the_managers_reject_it() {
     machine.cluster.resume();
     machine.cluster.ok(["service", "rm", "web"]);
     machine.cluster.ok_with(["secret", "create", "other", "-"], b"of another team");
-    machine.cluster.ok(["service", "create", "web", "--secret", "source=other,target=pw"]);
+    machine.cluster.ok([
+        "service",
+        "create",
+        "--any-node",
+        "web",
+        "--secret",
+        "source=other,target=pw",
+    ]);
     assert_eq!(task.text(&path).as_deref(), Ok("v"));
     machine.cluster.stop(Signal::TERM);
     machine.cluster.set_address(address);

@@ -57,7 +57,10 @@ fn a_hundred_readers_notice_no_worker_crash() {
         counters.set(MIN_SEQUENCES + secret as usize, 1);
     }
     let grants: Vec<String> = (0..FILES).flat_map(|n| ["--secret".to_owned(), name(n)]).collect();
-    cluster.ok(["service", "create", "web"].map(str::to_owned).into_iter().chain(grants));
+    cluster.ok(["service", "create", "--any-node", "web"]
+        .map(str::to_owned)
+        .into_iter()
+        .chain(grants));
     let task = node.task("web");
     let spec = ReaderSpec {
         counters: counters.path().to_owned(),
@@ -112,7 +115,7 @@ fn a_read_that_kills_every_worker_is_given_up() {
     let cluster = Cluster::start();
     let mut node = cluster.node();
     cluster.ok_with(["secret", "create", "pw", "-"], b"kept");
-    cluster.ok(["service", "create", "web", "--secret", "pw"]);
+    cluster.ok(["service", "create", "--any-node", "web", "--secret", "pw"]);
     let task = node.task("web");
     let file = task.open(node.path("pw"), libc::O_RDONLY).unwrap();
 
@@ -143,7 +146,7 @@ fn a_worker_is_replaced_long_after_certificate_expiry_and_tasks_keep_reading() {
     let env = clock.environment();
     let node = cluster.node_with(NodeOptions { env, ..NodeOptions::default() });
     cluster.ok_with(["secret", "create", "pw", "-"], b"kept");
-    cluster.ok(["service", "create", "web", "--secret", "pw"]);
+    cluster.ok(["service", "create", "--any-node", "web", "--secret", "pw"]);
     let task = node.task("web");
     let pw = node.path("pw").display().to_string();
     cluster.stop(Signal::KILL);

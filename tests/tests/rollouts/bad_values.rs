@@ -13,7 +13,16 @@ use crate::status::old_versions::job;
 fn machine(on_rotate: &str) -> Machine {
     let machine = Machine::start();
     machine.secret("pw", "good\n");
-    machine.cluster.ok(["service", "create", "jobs", "--secret", "pw", "--on-rotate", on_rotate]);
+    machine.cluster.ok([
+        "service",
+        "create",
+        "--any-node",
+        "jobs",
+        "--secret",
+        "pw",
+        "--on-rotate",
+        on_rotate,
+    ]);
     machine
 }
 
@@ -98,7 +107,7 @@ fn a_certificate_and_key_mismatch_is_detected() {
     let [[crt1, key1], [crt2, key2], [crt3, _]] =
         [2997, 2998, 2999].map(|year| pair(&cluster, year));
     cluster.ok(["secret", "apply", &crt1, &key1]);
-    cluster.ok(["service", "create", "web", "--secret", "crt", "--secret", "key"]);
+    cluster.ok(["service", "create", "--any-node", "web", "--secret", "crt", "--secret", "key"]);
     let versions = || cluster.ok(["secret", "inspect", "-f", "{{.CurrentVersion}}", "crt", "key"]);
     for verb in ["rotate", "apply"] {
         let refusal = cluster.refused(["secret", verb, &crt3, &key2]);
@@ -124,7 +133,7 @@ fn a_key_that_keyhole_cannot_read_is_accepted_with_a_warning() {
     let cluster = Cluster::start();
     let [crt, key] = pair(&cluster, 2400);
     cluster.ok(["secret", "apply", &crt, &key]);
-    cluster.ok(["service", "create", "web", "--secret", "crt", "--secret", "key"]);
+    cluster.ok(["service", "create", "--any-node", "web", "--secret", "crt", "--secret", "key"]);
     let dir = cluster.test_env().dir();
     for new_key in [&["rsa:2048", "-passout", "pass:phrase"][..], &["ed448", "-nodes"]] {
         let mut openssl = std::process::Command::new("openssl");

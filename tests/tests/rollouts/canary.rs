@@ -18,6 +18,7 @@ fn machine() -> Machine {
     machine.cluster.ok([
         "service",
         "create",
+        "--any-node",
         "jobs",
         "--secret",
         "pw",
@@ -158,7 +159,7 @@ fn a_held_canary_has_its_rendered_templates_and_reaches_no_other_task() {
     assert!(
         machine
             .cluster
-            .refused(["service", "create", "pins", "--secret", "source=pw,version=2"])
+            .refused(["service", "create", "--any-node", "pins", "--secret", "source=pw,version=2"])
             .contains("is a canary version")
     );
     machine.cluster.ok(["secret", "rollback", "--wait", "user"]);
@@ -195,7 +196,16 @@ fn no_other_task_sees_the_version_if_the_command_the_leader_or_the_node_is_kille
     let mut managers = Cluster::start_many(3);
     let mut nodes = [(); 2].map(|()| managers[0].node());
     managers[0].ok_with(["secret", "create", "pw", "-"], b"one\n");
-    managers[0].ok(["service", "create", "jobs", "--secret", "pw", "--on-rotate", "signal:HUP"]);
+    managers[0].ok([
+        "service",
+        "create",
+        "--any-node",
+        "jobs",
+        "--secret",
+        "pw",
+        "--on-rotate",
+        "signal:HUP",
+    ]);
     let _job = start_job(&nodes[0]);
     let canary = nodes[0].ok(["task", "ls", "-q"]).trim().to_owned();
     let _bystander = start_job(&nodes[1]);
@@ -260,7 +270,7 @@ fn a_bad_canary_restarts_one_of_ten_containers_which_then_recovers() {
     let [one, two] = &machines;
     one.connect(two);
     one.ok("keyhole cluster init && echo one | keyhole secret create pw -");
-    one.ok("keyhole service create web --secret pw --on-rotate restart --update-parallelism 5 --update-monitor 1s");
+    one.ok("keyhole service create web --any-node --secret pw --on-rotate restart --update-parallelism 5 --update-monitor 1s");
     let token = one.ok("keyhole cluster join-token -q worker");
     two.ok(&format!("printf '{token}' | keyhole cluster join 10.0.0.1:7070"));
     for machine in &machines {
@@ -354,6 +364,7 @@ fn only_one_nginx_serves_an_expired_canary_certificate_until_rollback() {
     machine.cluster.ok([
         "service",
         "create",
+        "--any-node",
         "jobs",
         "--secret",
         "site.pem",

@@ -117,7 +117,8 @@ impl Site {
         let token = machines[0].ok("keyhole cluster join-token -q worker");
         machines[1].ok(&format!("printf '{token}' | keyhole cluster join 10.0.0.1:7070"));
         machines[0].ok("keyhole manager ls --wait 3 && echo good | keyhole secret create pw -");
-        machines[0].ok(&format!("keyhole service create web {}", platform.service_options()));
+        machines[0]
+            .ok(&format!("keyhole service create web --any-node {}", platform.service_options()));
         machines[0].ok(&format!("keyhole cluster backup -r {RECIPIENT} /tmp/backup"));
         let site = Self { platform, machines, disk, grounds, has_killed_worker: Cell::new(false) };
         site.start_replicas();

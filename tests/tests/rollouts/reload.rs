@@ -34,7 +34,7 @@ fn a_program_is_notified_once_per_version_across_restarts() {
     let mut machine = Machine::start();
     machine.secret("pw", "a1");
     machine.secret("other", "b1");
-    let create = ["service", "create", "web", "--secret", "pw", "--secret", "other"];
+    let create = ["service", "create", "--any-node", "web", "--secret", "pw", "--secret", "other"];
     machine.cluster.ok(create.iter().chain(&["--on-rotate", "signal:HUP"]));
     let app = app(&machine, "app");
     let mut lines = vec!["start a1b1"];
@@ -90,7 +90,15 @@ fn a_program_is_notified_once_per_version_across_restarts() {
 fn a_program_that_does_not_read_after_its_signal_is_reported() {
     let machine = Machine::start();
     machine.secret("pw", "one\n");
-    machine.cluster.ok(["service", "create", "web", "--secret", "pw", "--on-rotate=signal:HUP"]);
+    machine.cluster.ok([
+        "service",
+        "create",
+        "--any-node",
+        "web",
+        "--secret",
+        "pw",
+        "--on-rotate=signal:HUP",
+    ]);
     let script = r#"trap : HUP; read x < "$0"; echo ready; while :; do sleep 0.02; done"#;
     let mut command = machine.node.command(["run", "--service", "web", "--", "sh", "-c", script]);
     command.arg(machine.node.path("pw"));
@@ -107,13 +115,20 @@ fn a_program_that_does_not_read_after_its_signal_is_reported() {
 fn invalid_on_rotate_values_are_reported() {
     let machine = Machine::start();
     for (how, word) in [("signal:HUB", "HUP, INT, QUIT"), ("reboot", "signal:HUP"), ("", "none")] {
-        let output = machine.cluster.keyhole(["service", "create", "web", "--on-rotate", how]);
+        let output =
+            machine.cluster.keyhole(["service", "create", "--any-node", "web", "--on-rotate", how]);
         assert!(output.code == 2 && output.stderr.contains(word), "{how:?}: {}", output.stderr);
     }
-    let label =
-        machine.cluster.refused(["service", "create", "web", "-l", "keyhole.on-rotate=HUB"]);
+    let label = machine.cluster.refused([
+        "service",
+        "create",
+        "--any-node",
+        "web",
+        "-l",
+        "keyhole.on-rotate=HUB",
+    ]);
     assert!(label.contains("signal:HUP"), "{label}");
-    machine.cluster.ok(["service", "create", "web", "--on-rotate", "none"]);
+    machine.cluster.ok(["service", "create", "--any-node", "web", "--on-rotate", "none"]);
     machine.cluster.ok(["service", "update", "web", "--on-rotate", "none"]);
     let labels = || machine.cluster.ok(["service", "ls", "--format", "{{.Labels}}"]);
     assert_eq!(labels(), "\n");
@@ -199,7 +214,15 @@ fn postgresql_under_keyhole_run_reloads_its_certificate_without_failed_logins() 
     let grant = format!("source=pem,target=tls.pem,uid={},mode=0400,reads=ignore-forks", id.trim());
     let pem = |name: &str| certificate(dir, name).display().to_string();
     machine.cluster.ok(["secret", "create", "pem", &pem("first")]);
-    machine.cluster.ok(["service", "create", "db", "--secret", &grant, "--on-rotate=signal:HUP"]);
+    machine.cluster.ok([
+        "service",
+        "create",
+        "--any-node",
+        "db",
+        "--secret",
+        &grant,
+        "--on-rotate=signal:HUP",
+    ]);
     let port = free_address().port();
     let data = dir.join("x/db");
     let script = r#"export PATH=$(echo /usr/lib/postgresql/*/bin):$PATH; cd /; initdb --no-sync -A trust -U postgres -D "$0" >/dev/null
@@ -246,7 +269,7 @@ fn haproxy_in_a_unit_reloads_its_certificate_without_failed_requests() {
     std::fs::set_permissions(dir, PermissionsExt::from_mode(0o755)).unwrap();
     systemd.start_manager("unused");
     systemd.ok("keyhole secret create pem /tmp/test/first.pem");
-    systemd.ok("keyhole service create proxy --secret pem --on-rotate reload");
+    systemd.ok("keyhole service create proxy --any-node --secret pem --on-rotate reload");
     systemd.ok("cat /tmp/test/site.cfg >> /etc/haproxy/haproxy.cfg && systemctl start haproxy");
     systemd.ok("python3 /tmp/test/client 8443 http last > /tmp/test/said 2>&1 &");
     systemd.wait_until("the first answer", "grep ready /tmp/test/said");
@@ -275,7 +298,7 @@ fn in_a_unit_the_signal_goes_to_the_main_process() {
     std::fs::write(systemd.dir().join("start"), START).unwrap();
     systemd.start_manager("unused");
     systemd.ok("echo one | keyhole secret create token -");
-    systemd.ok("keyhole service create app --secret token --on-rotate signal:HUP");
+    systemd.ok("keyhole service create app --any-node --secret token --on-rotate signal:HUP");
     systemd.ok("systemctl start app");
     systemd.ok("echo two | keyhole secret rotate --wait token -");
     assert_eq!(systemd.wait_until("the signal", "grep . /tmp/test/told").trim(), "main");

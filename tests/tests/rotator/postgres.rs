@@ -264,7 +264,14 @@ fn template_clients_never_fail_to_log_in_and_keep_their_old_password_while_they_
     let checked = node.keyhole(["rotator", "check", "--file", &file, "--operator", &operator]);
     assert!(checked.code == 0 && checked.stdout.contains("login test skipped"), "{checked:?}");
     assert!(shop.close(clients) > 10);
-    let pinned = cluster.refused(["service", "create", "old", "--secret", "source=url,version=1"]);
+    let pinned = cluster.refused([
+        "service",
+        "create",
+        "--any-node",
+        "old",
+        "--secret",
+        "source=url,version=1",
+    ]);
     assert!(pinned.contains("was revoked at its source"), "{pinned}");
 }
 
@@ -635,7 +642,7 @@ fn the_unit_runs_a_custom_source_with_a_secret() {
     systemd
         .ok("mkdir -p /etc/keyhole/sources && install -m 755 /tmp/test/mine /etc/keyhole/sources");
     systemd.ok("printf '[db]\nsource = \"mine\"\n' > /etc/keyhole/rotator.toml");
-    systemd.ok("keyhole service create rotator --secret pw");
+    systemd.ok("keyhole service create rotator --any-node --secret pw");
     systemd.ok("keyhole operator create rotator --role rotator --secrets db --out /etc/keyhole/rotator.operator");
     systemd.ok("systemctl enable --now keyhole-rotator");
     // `secret inspect db` would also find a secret whose id begins with these letters.

@@ -85,7 +85,7 @@ impl SyncFixture {
     pub(crate) fn value(&self, secret: &str) -> Result<String, String> {
         let cluster = &self.machine.cluster;
         let service = format!("of-{}", secret.replace('.', "-"));
-        cluster.keyhole(["service", "create", &service, "--secret", secret]);
+        cluster.keyhole(["service", "create", "--any-node", &service, "--secret", secret]);
         let output = self.machine.node.keyhole([
             "run",
             "--service",

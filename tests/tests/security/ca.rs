@@ -48,7 +48,7 @@ fn three_managers() -> Vec<Cluster> {
 fn prepared(managers: Vec<Cluster>) -> Vec<Cluster> {
     managers[0].ok(["cluster", "update", "--cert-expiry", "60s"]);
     managers[0].ok_with(["secret", "create", "pw", "-"], b"v");
-    managers[0].ok(["service", "create", "web", "--secret", "pw"]);
+    managers[0].ok(["service", "create", "--any-node", "web", "--secret", "pw"]);
     managers
 }
 
@@ -273,7 +273,7 @@ fn a_brief_clock_jump_locks_nobody_out() {
     let clock = Clock::new(test_env.dir().join("clock"));
     let mut manager = Cluster::start_with_vars(test_env, &[], clock.environment());
     manager.ok_with(["secret", "create", "pw", "-"], b"v");
-    manager.ok(["service", "create", "web", "--secret", "pw"]);
+    manager.ok(["service", "create", "--any-node", "web", "--secret", "pw"]);
     let mut off = manager.node();
     off.stop(Signal::TERM);
     manager.ok(["cluster", "ca", "--rotate"]);
@@ -313,7 +313,7 @@ fn a_brief_clock_jump_locks_nobody_out() {
 fn a_node_reconnects_after_missing_six_ca_rotations() {
     let manager = Cluster::start();
     manager.ok_with(["secret", "create", "pw", "-"], b"v");
-    manager.ok(["service", "create", "web", "--secret", "pw"]);
+    manager.ok(["service", "create", "--any-node", "web", "--secret", "pw"]);
     let mut seven = manager.node();
     seven.stop(Signal::TERM);
     manager.ok(["cluster", "ca", "--rotate"]);
@@ -339,7 +339,7 @@ fn a_node_reconnects_after_missing_six_ca_rotations() {
 fn a_node_removed_while_partitioned_serves_nothing_after_reconnecting() {
     let mut manager = Cluster::start();
     manager.ok_with(["secret", "create", "pw", "-"], b"v");
-    manager.ok(["service", "create", "web", "--secret", "pw"]);
+    manager.ok(["service", "create", "--any-node", "web", "--secret", "pw"]);
     let node = manager.node();
     let task = node.task("web");
     let known = manager.address();

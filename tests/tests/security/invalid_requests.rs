@@ -278,7 +278,9 @@ fn requests_in_a_newer_format_are_rejected() {
 fn foreign_certificates_and_operator_requests_from_nodes_are_rejected() {
     let ours = Cluster::start();
     let theirs = Cluster::start();
-    let token = ours.node_token();
+    let unlimited_token =
+        || ours.ok(["cluster", "join-token", "-q", "--expiry=never", "node"]).trim().to_owned();
+    let token = unlimited_token();
     let other_token = theirs.node_token();
     let address = ours.address().to_string();
     runtime().block_on(async {
@@ -308,8 +310,12 @@ fn foreign_certificates_and_operator_requests_from_nodes_are_rejected() {
             Code::PermissionDenied,
             "not an operator's",
         );
-        let request =
-            v1::RemoveNodeRequest { node: member.id().to_owned(), force: true, ask: false };
+        let request = v1::RemoveNodeRequest {
+            successor: None,
+            node: member.id().to_owned(),
+            force: true,
+            ask: false,
+        };
         assert_refused(
             operator.remove_node(request).await,
             Code::PermissionDenied,
@@ -317,7 +323,7 @@ fn foreign_certificates_and_operator_requests_from_nodes_are_rejected() {
         );
     });
     assert_eq!(ours.ok(["node", "ls", "--format", "{{.Hostname}}"]), "ours\n");
-    assert_eq!(ours.node_token(), token);
+    assert_eq!(unlimited_token(), token);
 }
 
 #[test]

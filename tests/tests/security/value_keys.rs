@@ -16,7 +16,7 @@ fn keys_rotate_on_manager_removal_and_on_request() {
         via.create_secrets((at * 50..(at + 1) * 50).map(|at| format!("s{at}")), b"value");
     }
     managers[0].ok_with(["secret", "rotate", "s7", "-"], b"second");
-    managers[0].ok(["service", "create", "web", "--secret", "s7"]);
+    managers[0].ok(["service", "create", "--any-node", "web", "--secret", "s7"]);
     let task = node.task("web");
     let token = managers[0].ok(["cluster", "join-token", "-q", "manager"]);
     let keys =

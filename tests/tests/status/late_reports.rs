@@ -44,7 +44,7 @@ fn a_task_is_unknown_unless_its_report_arrives_whole_and_in_time() {
     let managers = Cluster::start_many(2);
     let first = &managers[0];
     first.ok_with(["secret", "create", "pw", "-"], b"one");
-    first.ok(["service", "create", "web", "--secret", "pw"]);
+    first.ok(["service", "create", "--any-node", "web", "--secret", "pw"]);
     let token = first.node_token();
     let runtime = tokio::runtime::Runtime::new().unwrap();
     let stream = runtime.block_on(async {

@@ -135,7 +135,7 @@ fn the_alerts_and_the_dashboard_are_valid_and_use_what_the_daemons_report() {
 
     let (managers, mut addresses) = managers(2);
     managers[0].ok_with(["secret", "create", "zebra", "-"], b"hunter2");
-    managers[0].ok(["service", "create", "giraffe", "--secret", "zebra"]);
+    managers[0].ok(["service", "create", "--any-node", "giraffe", "--secret", "zebra"]);
     addresses.push(free_address());
     let node = node(&managers[0], addresses[2]);
     let task = node.task("giraffe");
@@ -265,7 +265,7 @@ fn metrics_never_stop_a_node_and_outlive_its_workers() {
     let taken = TcpListener::bind(address).unwrap();
     let mut manager = Cluster::start();
     manager.ok_with(["secret", "create", "pw", "-"], b"v");
-    manager.ok(["service", "create", "web", "--secret", "pw"]);
+    manager.ok(["service", "create", "--any-node", "web", "--secret", "pw"]);
     let mut node = node(&manager, address);
     let task = node.task("web");
     assert_eq!(task.text(node.path("pw")).as_deref(), Ok("v"));

@@ -36,7 +36,7 @@ fn certificate_expiry_follows_the_current_version() {
     let with = |args: &[&str], value: &str| cluster.ok_with(args, value.as_bytes());
     with(&["secret", "create", "-l", "env=prod", "tls", "-"], &soon);
     with(&["secret", "create", "old_token", "-"], "x");
-    cluster.ok(["service", "create", "shop", "--secret", "tls"]);
+    cluster.ok(["service", "create", "--any-node", "shop", "--secret", "tls"]);
     let text = cluster.ok(["status"]);
     let row = text.lines().find(|line| line.starts_with("ENDS SOON")).unwrap();
     assert!(row.starts_with("ENDS SOON      tls   in 9 days, 20"), "{text}");
@@ -78,7 +78,7 @@ fn an_operator_can_set_the_expiry_of_a_password() {
     };
     let with = |args: &[&str]| cluster.keyhole_with(args, b"hunter2");
     assert_eq!(with(&["secret", "create", "--expires", &day(5), "pw", "-"]).code, 0);
-    cluster.ok(["service", "create", "shop", "--secret", "pw"]);
+    cluster.ok(["service", "create", "--any-node", "shop", "--secret", "pw"]);
     assert_eq!(expiring(&cluster), ["pw"]);
     let later = ["secret", "apply", "--expires", &day(50), "pw", "-"];
     assert_eq!(with(&later).stdout, "pw: new labels, version 1\n");
@@ -192,7 +192,7 @@ fn a_short_lived_certificate_is_listed_late_and_with_its_key() {
     };
     issue(4);
     manager.ok_with(["secret", "create", "tls", "-"], key.serialize_pem().as_bytes());
-    manager.ok(["service", "create", "web", "--secret=site.crt", "--secret=tls"]);
+    manager.ok(["service", "create", "--any-node", "web", "--secret=site.crt", "--secret=tls"]);
     assert_eq!(expiring(&manager), [""; 0]);
     issue(5);
     let said = manager.ok(["status"]);

@@ -234,7 +234,7 @@ fn reports_overdue_rotations_a_missing_rotator_and_an_expiring_token() {
     command.arg(keyhole_binary()).arg(format!("--host=unix://{}", manager.socket().display()));
     let mut rotator = Daemon::start(manager.test_env(), "rotator", command);
     rotator.wait_for_word("delivered");
-    manager.ok(["service", "create", "app", "--secret", "api"]);
+    manager.ok(["service", "create", "--any-node", "app", "--secret", "api"]);
     assert_eq!(
         wait_for_problem(&manager, metrics, "ends_soon", "api in 4 days", 1),
         "keyhole secret rotate api"
@@ -337,28 +337,6 @@ fn tasks_of_a_rejoined_node_get_their_files_once_an_admin_restores_its_labels() 
 
 #[test]
 #[ignore = "needs root"]
-fn reports_a_revealed_manager_token_without_expiry_after_a_day() {
-    let metrics = free_address();
-    let args = ["--metrics", &metrics.to_string()];
-    let mut cluster = Cluster::start_with(Default::default(), &args);
-    let mut status_after = |show: &[&str], days| {
-        cluster.ok(["cluster", "join-token"].iter().chain(show));
-        assert!(!cluster.ok(["status"]).contains("OLD TOKEN"));
-        cluster.stop(Signal::TERM);
-        cluster.set_days(days);
-        cluster.resume();
-        cluster.ok(["cluster", "status", "--wait"]);
-        cluster.ok(["status"])
-    };
-    assert!(!status_after(&["--expiry", "1h", "manager"], 2).contains("OLD TOKEN"));
-    status_after(&["--rotate", "manager"], 4);
-    let command = wait_for_problem(&cluster, metrics, "old_token", "was shown 2 days ago", 0);
-    cluster.ok(command.split(' ').skip(1));
-    assert!(!cluster.ok(["status"]).contains("OLD TOKEN"));
-}
-
-#[test]
-#[ignore = "needs root"]
 fn reports_a_key_file_that_would_not_open_the_database() {
     let mut fixture = Fixture::start();
     let key_file = fixture.machine.cluster.data().join("kek");
@@ -426,9 +404,7 @@ fn reports_refused_task_starts() {
         cluster.keyhole(["service", "update", "jobs", "--constraint-add", "node.hostname==typo"]);
     assert!(updated.code == 0 && updated.stderr.contains("no node meets"), "{updated:?}");
     fixture.run_remedy(&wait_for_problem(cluster, fixture.metrics, "no_node", "NO NODE jobs", 0));
-    for (service, cure) in
-        [("jobs", "update jobs --constraint-rm node.hostname==typo"), ("new", "create new")]
-    {
+    for service in ["jobs", "new"] {
         assert_eq!(
             keyhole_tests::run(node.command(["run", "--service", service, "--", "true"]), b"").code,
             125
@@ -436,7 +412,9 @@ fn reports_refused_task_starts() {
         fixture.run_remedy(
             &fixture.wait_for_problem("refused", &format!("REFUSED {service} a task on")),
         );
-        fixture.run_remedy(&format!("keyhole service {cure}"));
+        if service == "new" {
+            fixture.run_remedy("keyhole service create new");
+        }
         fixture.wait_until_healthy();
     }
 }
@@ -452,10 +430,8 @@ fn an_expired_operator_is_a_warning() {
     cluster.restart(Signal::TERM);
     assert!(!cluster.ok(["status", "--format", "json"]).contains("critical"));
     let remedy = fixture.wait_for_problem("operator_expired", "ENDED ann");
-    assert!(remedy.ends_with("ann --role auditor --expiry 1h --out ann.operator"), "{remedy}");
-    for command in remedy.replace("ann.operator", &format!("{file}.new")).split(" && ") {
-        fixture.run_remedy(&command.replace("1h", "90d"));
-    }
+    assert_eq!(remedy, "keyhole operator rm ann");
+    fixture.run_remedy(&remedy);
     // The node's clock has to follow the manager's.
     fixture.machine.node.stop(Signal::TERM);
     fixture.machine.node.set_days(1);
@@ -465,15 +441,19 @@ fn an_expired_operator_is_a_warning() {
 
 #[test]
 #[ignore = "needs root"]
-fn reports_connected_nodes_that_a_constraint_cannot_tell_apart() {
+fn reports_a_namesake_until_it_has_replaced_the_other() {
     let fixture = Fixture::start();
-    let _twins = ["--hostname=twin", "--hostname=TWIN"].map(|name| {
+    let [mut first, _second] = ["--hostname=twin", "--hostname=TWIN"].map(|name| {
         let options = NodeOptions { args: vec![name.to_owned()], ..NodeOptions::default() };
         fixture.machine.cluster.node_with(options)
     });
     fixture.wait_until_healthy();
     fixture.machine.update("jobs", &["--constraint-add", "node.hostname in other,twin"]);
-    fixture.run_remedy(&fixture.wait_for_problem("same_name", "SAME NAME TWIN 2 connected nodes"));
+    let remedy = fixture.wait_for_problem("same_name", "SAME NAME TWIN the machine");
+    first.stop(Signal::TERM);
+    fixture.wait_for_problem("node_away", "twin");
+    fixture.run_remedy(&remedy);
+    fixture.wait_until_healthy();
 }
 
 #[test]

@@ -86,7 +86,14 @@ fn the_progress_bar_follows_a_rotation_and_stale_data_is_cleared_when_managers_s
     );
     assert_eq!(browser.evaluate("[isSamePage, location.hash, document.cookie, document.querySelectorAll('.bar rect').length].join()"), "true,,,2");
 
-    machine.cluster.ok(["service", "create", "old", "--secret", "source=pw,version=1"]);
+    machine.cluster.ok([
+        "service",
+        "create",
+        "--any-node",
+        "old",
+        "--secret",
+        "source=pw,version=1",
+    ]);
     let pinned = machine.task("old");
     pinned.text(machine.secret_path("pw")).unwrap();
     browser.wait_for_text("1 read ○ 0 delivered ○ 1 pinned");
@@ -289,7 +296,7 @@ fn each_page_fits_a_narrow_screen_empty_and_full() {
             "--constraint",
             "node.hostname!=test-1",
         ];
-        cluster.ok(["service", "create", service].into_iter().chain(options));
+        cluster.ok(["service", "create", "--any-node", service].into_iter().chain(options));
     }
     check_page(&mut browser, "empty-secret", "/secrets/old_token", "no task has it");
     let mut nodes = ["web-1", "web-2", "web-3", "batch-1"].map(|name| {

@@ -287,6 +287,10 @@ fn a_unit_has_its_secrets_before_its_program_starts() {
             "journalctl -u keyhole-node | grep 'refusing to let the unit start.*{unit}.*{reason}'"
         );
         systemd.wait_until("the reason in the log", &log);
+        systemd.wait_until(
+            "the reason in the unit's log",
+            &format!("journalctl -u {unit} | grep '{reason}'"),
+        );
     }
 
     systemd.ok("systemctl start run");

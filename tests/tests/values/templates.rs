@@ -122,11 +122,15 @@ fn a_refused_command_changes_nothing() {
         ("secret rollback app.env", "", "is rendered from a template"),
         ("secret rm key", "", "input of the following template(s): app.env"),
         (
-            "service create api --secret source=db,field=user --secret source=db,field=nosuch",
+            "service create api --any-node --secret source=db,field=user --secret source=db,field=nosuch",
             "",
             r#"no field "nosuch""#,
         ),
-        ("service create api --secret source=db,field=user --secret nosuch", "", "nosuch"),
+        (
+            "service create api --any-node --secret source=db,field=user --secret nosuch",
+            "",
+            "nosuch",
+        ),
     ] {
         let refusal = cluster.refused_with(words.split(' '), given.as_bytes());
         assert!(refusal.contains(reason) && !refusal.contains("hunter2"), "{words}: {refusal}");
@@ -242,7 +246,7 @@ fn a_scope_needs_the_inputs_to_write_a_template_and_only_the_input_to_rotate() {
         assert!(finished.code == code && output.contains(expected), "{words:?}: {output}");
         assert!(!output.contains("app.env"), "{words:?}: {output}");
     }
-    dba.ok(&["service", "create", "own", "--secret", "source=db,field=user"]);
+    dba.ok(&["service", "create", "--any-node", "own", "--secret", "source=db,field=user"]);
     dba.ok(&["service", "rm", "own"]);
     machine.service("api", &["source=db,field=password"]);
 
@@ -255,12 +259,15 @@ fn a_scope_needs_the_inputs_to_write_a_template_and_only_the_input_to_rotate() {
         assert!(finished.code == 1 && finished.stderr.contains(reason), "{}", finished.stderr);
     }
     team.refused(
-        &["service", "create", "own", "--secret", "source=db,field=password"],
+        &["service", "create", "--any-node", "own", "--secret", "source=db,field=password"],
         "not found",
     );
-    team.refused(&["service", "create", "own", "--secret", "db.field.password"], "not found");
+    team.refused(
+        &["service", "create", "--any-node", "own", "--secret", "db.field.password"],
+        "not found",
+    );
     assert!(!team.ok(&["secret", "inspect", "app.env"]).contains("db v"));
-    team.ok(&["service", "create", "own", "--secret", "app.env"]);
+    team.ok(&["service", "create", "--any-node", "own", "--secret", "app.env"]);
 }
 
 #[test]
@@ -365,6 +372,7 @@ while True: signal.pause()"#;
         cluster.ok([
             "service",
             "create",
+            "--any-node",
             name,
             "--secret",
             &grant,
@@ -420,13 +428,17 @@ fn a_dry_run_reports_what_the_real_command_would() {
         );
         assert_eq!(versions(cluster), before);
     }
-    for (field, code, said) in
-        [("typo", 1, "line 2: db: the value has no field"), ("user", 0, "has no constraint")]
-    {
+    for (field, code, said) in [
+        ("typo", 1, "line 2: db: the value has no field"),
+        ("user", 0, "added constraint node.hostname=="),
+    ] {
         let file = format!("[services.api]\nsecrets = ['source=db,field={field}']");
         let output =
             cluster.keyhole_with(["service", "apply", "--dry-run", "-f", "-"], file.as_bytes());
-        assert!(output.code == code && output.stderr.contains(said), "{output:?}");
+        assert!(
+            output.code == code && format!("{}{}", output.stdout, output.stderr).contains(said),
+            "{output:?}"
+        );
         assert_eq!(versions(cluster), before);
     }
 }
@@ -438,7 +450,7 @@ fn a_field_is_validated_like_a_whole_value() {
     machine.secret("db", r#"{"pw": "a\n", "none": ""}"#);
     for (words, input, code, said) in [
         (
-            "service create web --secret source=db,field=pw",
+            "service create web --any-node --secret source=db,field=pw",
             "",
             0,
             r#""pw" of db ends with a newline"#,

@@ -216,7 +216,7 @@ async fn extend_operator(
     }
     let request = v1::CreateOperatorRequest {
         replaces: None,
-        ask: false,
+        access_seconds: None,
         name: name.clone(),
         role: v1::OperatorRole::Rotator.into(),
         secrets,

@@ -102,6 +102,7 @@ fn require_ready(cluster: v1::ClusterInfo) -> Result<v1::ClusterInfo, Failure> {
     }
 }
 
+/// The stored setting, which decides whether the raise to level 7 gives open services their nodes.
 fn unconstrained(cluster: &v1::ClusterInfo) -> &'static str {
     match cluster.unconstrained() {
         v1::Unconstrained::Deny => "deny",
@@ -231,7 +232,6 @@ fn pretty(cluster: &v1::ClusterInfo, now: u64) -> String {
         ),
         ("Services", cluster.services.to_string()),
         ("Nodes", format!("{} ({} connected)", cluster.nodes, cluster.connected)),
-        ("Unconstrained", unconstrained(cluster).to_owned()),
         ("Key epoch", epoch(cluster, now)),
         ("Autolock", autolock(cluster).to_owned()),
         ("Certificates", format!("valid for {}", humantime::format_duration(lifetime))),

@@ -8,25 +8,22 @@ use keyhole_client::options::global::GlobalOptions;
 use keyhole_proto::v1;
 use keyhole_terminal::console::Console;
 use keyhole_terminal::failure::Failure;
-use keyhole_terminal::prompt::{confirm, send_confirmed};
+use keyhole_terminal::prompt::confirm;
 use keyhole_terminal::text::size;
 
 use crate::cluster::lock;
 
-/// Whether nodes may run services that have no constraint.
+/// A setting that each service now has by itself. Playbooks for 0.7 still pass `deny`.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, ValueEnum)]
 enum Unconstrained {
-    // Any node may run them
     Allow,
-    // No node may run them
     Deny,
 }
 
 /// Arguments of `keyhole cluster update`.
 #[derive(Debug, Args)]
 pub struct ClusterUpdateArgs {
-    /// Allow or deny services without constraints on every node
-    #[arg(long, value_enum)]
+    #[arg(long, value_enum, hide = true)]
     unconstrained: Option<Unconstrained>,
     /// Limit on the total size of all values: 512MiB, 1GiB
     #[arg(long, value_name = "BYTES", value_parser = size::parse)]
@@ -43,7 +40,7 @@ pub struct ClusterUpdateArgs {
     /// Raise the cluster level now, not an hour after the last manager's upgrade; cannot be undone
     #[arg(long, value_name = "N", value_parser = clap::value_parser!(u32).range(1..))]
     level: Option<u32>,
-    /// Do not ask for confirmation if tasks would lose secrets or nodes would be locked out
+    /// Do not ask for confirmation if nodes would be locked out
     #[arg(short, long)]
     force: bool,
 }
@@ -62,8 +59,7 @@ impl ClusterUpdateArgs {
             || self.level.is_some();
         if !has_changes {
             return Err(Failure::usage(
-                "nothing to update: give --unconstrained, --quota, --cert-expiry, --autolock, --forget-former-ca or \
-                 --level",
+                "nothing to update: give --quota, --cert-expiry, --autolock, --forget-former-ca or --level",
             ));
         }
         let mut manager = ManagerClient::connect(global).await?;
@@ -73,7 +69,11 @@ impl ClusterUpdateArgs {
 
         let unconstrained = match self.unconstrained {
             Some(Unconstrained::Allow) => v1::Unconstrained::Allow,
-            Some(Unconstrained::Deny) => v1::Unconstrained::Deny,
+            Some(Unconstrained::Deny) => {
+                console
+                    .note("--unconstrained is no longer needed: each service says where it runs.");
+                v1::Unconstrained::Unspecified
+            }
             None => v1::Unconstrained::Unspecified,
         };
         let request = v1::UpdateClusterRequest {
@@ -83,12 +83,8 @@ impl ClusterUpdateArgs {
             forget_former_cas: self.forget_former_ca,
             autolock: self.autolock,
             level: self.level.unwrap_or(0),
-            ask: false,
         };
-        let send = async |ask| {
-            Ok(manager.api.update_cluster(v1::UpdateClusterRequest { ask, ..request }).await?)
-        };
-        let cluster = send_confirmed(console, self.force, send).await?.into_inner();
+        let cluster = manager.api.update_cluster(request).await?.into_inner();
         cluster.warnings.iter().for_each(|warning| console.warn(warning));
 
         console.line(&cluster.id)?;

@@ -320,7 +320,8 @@ impl NodeRmArgs {
         let force = self.force;
         let remove = async |console: &mut Console, name: &str| {
             let send = async |ask| {
-                let request = v1::RemoveNodeRequest { node: name.to_owned(), force, ask };
+                let request =
+                    v1::RemoveNodeRequest { successor: None, node: name.to_owned(), force, ask };
                 Ok(manager.api.remove_node(request).await?)
             };
             // `--force` does not say which node is meant.

@@ -68,7 +68,11 @@ impl NodeReplaceArgs {
         self.move_constraints(&mut manager, &old, &new, console).await?;
         manager
             .api
-            .remove_node(v1::RemoveNodeRequest { node: old.id.clone(), ..Default::default() })
+            .remove_node(v1::RemoveNodeRequest {
+                node: old.id.clone(),
+                successor: Some(new.id.clone()),
+                ..Default::default()
+            })
             .await?;
         console.line(&new.hostname)
     }
@@ -159,7 +163,7 @@ impl NodeReplaceArgs {
 
 /// Whether the new node's host name would not admit it to a service with these constraints.
 fn needs_id(old: &v1::NodeInfo, new: &v1::NodeInfo, constraints: &[Constraint]) -> bool {
-    // Removing the old node releases only that node's name.
+    // The old node passes on only its own name.
     let stays_withheld = new.is_name_withheld && !new.hostname.eq_ignore_ascii_case(&old.hostname);
     stays_withheld
         || (new.is_restricted && !constraints.iter().any(Constraint::requires_label_or_id))

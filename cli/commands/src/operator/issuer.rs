@@ -11,7 +11,7 @@ use keyhole_terminal::failure::Failure;
 #[command(next_help_heading = "Login")]
 pub(super) struct IssuerOptions {
     /// Let people or pipelines log in through this OpenID Connect issuer, instead of a key
-    #[arg(long, value_name = "URL", requires_all = ["audience", "claim"], conflicts_with_all = ["out", "expiry", "pods"])]
+    #[arg(long, value_name = "URL", requires_all = ["audience", "claim"], conflicts_with_all = ["out", "pods"])]
     issuer: Option<String>,
     /// Audience of the tokens; give each cluster its own
     #[arg(long, value_name = "NAME", requires = "issuer")]

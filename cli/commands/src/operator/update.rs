@@ -1,4 +1,4 @@
-//! `keyhole operator update`: replaces an operator without a key in one step.
+//! `keyhole operator update`: moves the end of an access, or replaces an operator without a key in one step.
 
 use clap::builder::Resettable::Reset;
 use clap::{Arg, Args};
@@ -11,7 +11,8 @@ use keyhole_terminal::failure::Failure;
 use keyhole_terminal::prompt::confirm;
 
 use super::issuer::{self, IssuerOptions};
-use super::{Role, create_without_key};
+use super::{Role, create_without_key, note_end};
+use crate::expiry::Expiry;
 
 /// Arguments of `keyhole operator update`.
 #[derive(Debug, Args)]
@@ -29,6 +30,9 @@ pub struct OperatorUpdateArgs {
     /// Allow only services whose names match this pattern; '*' allows all
     #[arg(long, value_name = "PATTERN")]
     services: Vec<String>,
+    /// End the access after this time from now, such as 30d, or never
+    #[arg(long, value_name = "TIME")]
+    expiry: Option<Expiry>,
     /// Change the operator of your own login without a question
     #[arg(short, long)]
     force: bool,
@@ -52,14 +56,27 @@ impl OperatorUpdateArgs {
         let old = found.map_err(failure_about(&self.operator))?.into_inner();
         let name = &old.name;
         let changes_rule = self.login != IssuerOptions::default();
+        let changes_rights =
+            self.role.is_some() || !self.secrets.is_empty() || !self.services.is_empty();
+        if let Some(expiry) = self.expiry {
+            if changes_rule || changes_rights {
+                return Err(Failure::usage(
+                    "--expiry goes alone; give the other options in a second command",
+                ));
+            }
+            let request =
+                v1::SetOperatorEndRequest { operator: old.id, access_seconds: expiry.seconds() };
+            let changed =
+                manager.api.set_operator_end(request).await.map_err(failure_about(name))?;
+            note_end(Some(changed.get_ref()), console);
+            return console.line(name);
+        }
         if old.login.is_none() && (old.pods.is_none() || changes_rule) {
             return Err(Failure::new(format!(
                 "operator {name} has no issuer; create another operator, and then remove this one"
             )));
         }
 
-        let changes_rights =
-            self.role.is_some() || !self.secrets.is_empty() || !self.services.is_empty();
         if (changes_rule || changes_rights)
             && !self.force
             && own_login(global, &[self.operator])?.is_some()
@@ -73,11 +90,18 @@ impl OperatorUpdateArgs {
                 )));
             }
         }
+        let services = patterns(self.services, old.services);
+        // Beside limited services, `*` has to be explicit.
+        let secrets = if services.is_empty() || self.secrets.is_empty() {
+            patterns(self.secrets, old.secrets)
+        } else {
+            self.secrets
+        };
         let request = v1::CreateOperatorRequest {
             name: name.clone(),
             role: self.role.map_or(old.role, |role| role.to_proto().into()),
-            secrets: patterns(self.secrets, old.secrets),
-            services: patterns(self.services, old.services),
+            secrets,
+            services,
             recipients: old.recipients,
             pods: old.pods,
             login: self.login.applied_to(old.login)?,
@@ -88,7 +112,7 @@ impl OperatorUpdateArgs {
             login: request.login.clone(),
             ..Default::default()
         });
-        create_without_key(&mut manager, request, self.force || !changes_rule, console).await?;
+        create_without_key(&mut manager, request, console).await?;
         if changes_rule {
             console.note(&format!("Its claims are now: {}", claims.join(", ")));
         }

@@ -57,6 +57,9 @@ pub struct ServiceCreateArgs {
     /// Allow only the pods of this service account; * is a wildcard
     #[arg(long, value_name = "NAMESPACE/ACCOUNT")]
     pods: Vec<PodPattern>,
+    /// Allow every node that has joined without a label, now or later
+    #[arg(long)]
+    any_node: bool,
     /// Add a label
     #[arg(short, long = "label", value_name = "KEY[=VALUE]")]
     label: Vec<Label>,
@@ -87,6 +90,12 @@ pub struct ServiceUpdateArgs {
     /// Remove a constraint
     #[arg(long, value_name = "EXPR")]
     constraint_rm: Vec<String>,
+    /// Add a node to the machines that the constraints list
+    #[arg(long, value_name = "NODE")]
+    node_add: Vec<String>,
+    /// Allow every node that has joined without a label, now or later
+    #[arg(long, conflicts_with = "node_add")]
+    any_node: bool,
     /// Allow the pods of a service account
     #[arg(long, value_name = "NAMESPACE/ACCOUNT")]
     pods_add: Vec<PodPattern>,
@@ -166,6 +175,7 @@ impl ServiceCreateArgs {
             grants: parse_grants(&self.secret)?,
             constraints: parse_constraints(&self.constraint)?,
             pods: self.pods.iter().map(ToString::to_string).collect(),
+            any_node: Some(self.any_node),
             update: self.update.applied_to(None),
             ask: false,
         };
@@ -175,6 +185,10 @@ impl ServiceCreateArgs {
             manager.api.create_service(request).await.map_err(failure_about(name.as_str()))
         };
         let created = send_confirmed(console, false, send).await?.into_inner();
+        if let Some(constraint) = &created.added_constraint {
+            console
+                .note(&format!("Service {name} runs only on the cluster's one node: {constraint}"));
+        }
         print_warnings(console, &created);
         console.line(&created.id)?;
         Ok(())
@@ -193,6 +207,8 @@ impl ServiceUpdateArgs {
             constraint_add: parse_constraints(&self.constraint_add)?,
             pods_rm: self.pods_rm.iter().map(ToString::to_string).collect(),
             pods_add: self.pods_add.iter().map(ToString::to_string).collect(),
+            node_add: self.node_add.clone(),
+            any_node: self.any_node,
             label_rm: self.label_rm.clone(),
             update: self.update.applied_to(None),
             label_add,
@@ -226,7 +242,7 @@ impl ServiceUpdateArgs {
         } else if request == unchanged {
             return Err(Failure::usage(
                 "nothing to update: give --secret-add, --secret-rm, --constraint-add, --constraint-rm, --label-add, \
-                 --label-rm, --pods-add, --pods-rm, --update-parallelism, --update-monitor, \
+                 --label-rm, --node-add, --any-node, --pods-add, --pods-rm, --update-parallelism, --update-monitor, \
                  --update-failure-action or --on-rotate",
             ));
         }

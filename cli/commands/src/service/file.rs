@@ -31,6 +31,7 @@ struct ServiceForm<T> {
     constraints: Vec<T>,
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pods: Vec<T>,
+    any_node: Option<bool>,
     on_rotate: Option<T>,
     update_parallelism: Option<u32>,
     update_monitor: Option<T>,
@@ -101,6 +102,7 @@ fn parse_service(
     let mut request = v1::CreateServiceRequest {
         name: name.get_ref().clone(),
         labels: service.labels,
+        any_node: service.any_node,
         ..Default::default()
     };
     for text in &service.secrets {
@@ -137,7 +139,7 @@ pub(super) fn write(
     let mut form = FileForm::default();
     let mut owners = BTreeSet::new();
     for v1::ServiceInfo { name, spec, .. } in services {
-        let v1::SpecInfo { mut labels, grants, constraints, pods, update } =
+        let v1::SpecInfo { mut labels, grants, constraints, pods, any_node, update } =
             spec.unwrap_or_default();
         owners.insert(labels.remove(SERVICE_FILE_LABEL));
         let Some(secrets) = grants.iter().map(grant_text).collect() else {
@@ -152,6 +154,7 @@ pub(super) fn write(
             secrets,
             constraints,
             pods,
+            any_node: any_node.then_some(true),
             on_rotate,
             update_parallelism: update.parallelism,
             update_monitor: update.monitor_millis.map(format_monitor),

@@ -68,7 +68,7 @@ fn row(service: &v1::ServiceInfo, full_ids: bool, now: u64) -> Datum {
         ("Name", cell(&service.name)),
         ("Tasks", service.running.to_string().into()),
         ("Secrets", spec.grants.len().to_string().into()),
-        ("Constraints", cell(&spec.constraints.join(","))),
+        ("Constraints", cell(&constraint_lines(&spec).join(","))),
         ("Pods", cell(&spec.pods.join(","))),
         ("CreatedAt", time::ago(service.created_at, now).into()),
         ("UpdatedAt", time::ago(service.updated_at, now).into()),
@@ -105,18 +105,6 @@ impl ServiceInspectArgs {
         };
         let (found, outcome) = for_each(console, &self.services, fetch).await;
         console.print(&inspection.show(&found, datum, pretty)?)?;
-        for service in &found {
-            if service
-                .spec
-                .as_ref()
-                .is_none_or(|spec| spec.constraints.is_empty() && spec.pods.is_empty())
-            {
-                console.warn(&format!(
-                    "service {} has no constraint: any node may run it and read its secrets",
-                    service.name
-                ));
-            }
-        }
         outcome
     }
 }
@@ -143,6 +131,14 @@ fn retained_datum(retained: &v1::RetainedInfo) -> Datum {
     Datum::Record(vec![("Tasks", Datum::texts(&retained.tasks)), ("Secrets", secrets)])
 }
 
+fn constraint_lines(spec: &v1::SpecInfo) -> Vec<String> {
+    let mut lines = spec.constraints.clone();
+    if spec.any_node {
+        lines.insert(0, "any node".to_owned());
+    }
+    lines
+}
+
 fn spec_datum(name: &str, spec: &v1::SpecInfo) -> Datum {
     Datum::Record(vec![
         ("Name", name.into()),
@@ -150,6 +146,7 @@ fn spec_datum(name: &str, spec: &v1::SpecInfo) -> Datum {
         ("Secrets", Datum::List(spec.grants.iter().map(grant_datum).collect())),
         ("Constraints", Datum::texts(&spec.constraints)),
         ("Pods", Datum::texts(&spec.pods)),
+        ("AnyNode", spec.any_node.into()),
         ("UpdateConfig", spec.update.map_or(Datum::Null, update_datum)),
     ])
 }
@@ -217,7 +214,7 @@ fn pretty(service: &v1::ServiceInfo) -> String {
     ];
     pretty_lines(&lines)
         + &pretty_list("Labels", &labels::pairs(&spec.labels))
-        + &pretty_list("Constraints", &spec.constraints)
+        + &pretty_list("Constraints", &constraint_lines(&spec))
         + &pretty_list("Pods", &spec.pods)
         + &pretty_list("Updates", &update_lines(spec.update.unwrap_or_default()))
         + &pretty_list("Secrets", &grants)

@@ -28,7 +28,7 @@ pub(super) async fn service(name: &str, ctx: &mut PageContext<'_>) -> Result<Pag
         p { (labels(ObjectKind::Service, &spec.labels)) }
         dl.card {
             dt { "Nodes" }
-            dd { @for constraint in &spec.constraints { code { (constraint) } " " } @if spec.constraints.is_empty() { "no constraint" } }
+            dd { @for constraint in &spec.constraints { code { (constraint) } " " } @if spec.any_node { "any node" } @else if spec.constraints.is_empty() { "no constraint" } }
             @if !spec.pods.is_empty() { dt { "Pods" } dd { @for pods in &spec.pods { code { (pods) } " " } } }
             dt { "After a rotation" }
             dd { @match &on_rotate { Some(action) => code { (action) }, None => "programs are not notified" } }

@@ -1,13 +1,14 @@
-//! The constraint that lists the machines on which a project runs.
+//! The constraint that lists the machines on which a project or a Swarm's service runs.
 //!
 //! It has host names, until one of the machines has joined with a labelled token. Such a node gets
 //! nothing through its name, so the list then has ids.
 
 use std::fmt;
 
+use keyhole_domain::Constraint;
 use keyhole_proto::v1;
 
-use super::types::{EngineMachine, PlanRefusal};
+use super::types::{ClusterFacts, EngineMachine, PlanRefusal};
 use crate::record::ServiceRecord;
 
 #[derive(Debug, Default)]
@@ -39,6 +40,11 @@ impl MachineList {
         let entry = match candidates[..] {
             _ if !self.has_ids => hostname,
             [node] => &node.id,
+            [] => {
+                return Err(PlanRefusal(format!(
+                    "this machine's node has joined under the name of another, {hostname}; see 'keyhole status'"
+                )));
+            }
             _ => {
                 return Err(PlanRefusal(format!(
                     "several nodes are named {hostname}, so it is unknown which one runs this \
@@ -68,6 +74,32 @@ impl MachineList {
         });
         (!self.entries.is_empty()).then_some(self)
     }
+}
+
+/// Adds the Swarm's machines to what a service wants, unless its placement or an operator names some.
+/// `spec` is the stored one, of which Docker has set the constraints in `before`.
+pub(super) fn add_swarm_machines(
+    wanted: &mut ServiceRecord,
+    before: &ServiceRecord,
+    spec: &v1::SpecInfo,
+    facts: &ClusterFacts,
+) {
+    let operators = spec.constraints.iter().filter(|text| !before.constraints.contains(text));
+    let mut constraints =
+        operators.chain(&wanted.constraints).flat_map(|text| text.parse::<Constraint>());
+    if spec.any_node || !spec.pods.is_empty() || constraints.any(|own| own.selects_machines()) {
+        return;
+    }
+    let names = facts.swarm_machines.iter().map(String::as_str);
+    let nodes = names.clone().flat_map(|name| named(&facts.machine, name));
+    let nodes = Vec::from_iter(nodes.filter(|node| !node.is_name_withheld));
+    let list = if nodes.iter().any(|node| node.is_restricted) {
+        Constraint::for_ids(&Vec::from_iter(nodes.iter().flat_map(|node| node.id.parse())))
+    } else {
+        Constraint::for_hostnames(names)
+    };
+    // Swarm accepts a placement that no machine meets yet.
+    wanted.constraints.push(list.map_or("node.id==none".to_owned(), |list| list.to_string()));
 }
 
 impl fmt::Display for MachineList {

@@ -3,18 +3,16 @@
 use std::collections::BTreeSet;
 
 use keyhole_domain::{
-    Constraint, DATABASE_ADMIN_LABEL, Labels, NodeFacts, NodeId, OnRotate, UpdateConfig,
+    Constraint, DATABASE_ADMIN_LABEL, Labels, NodeFacts, NodeId, OnRotate, SWARM_LABEL,
+    UpdateConfig,
 };
 use keyhole_proto::v1;
 use keyhole_wire::records::{grant_window, update_config, update_config_record};
 
 use super::grants::{self, MergedGrants, to_grant_input, to_wanted_file};
-use super::machines::MachineList;
+use super::machines::{MachineList, add_swarm_machines};
 use super::types::*;
 use crate::record::{FileAccess, RECORD_LABEL, ServiceRecord, WantedFile};
-
-/// The label with the name of a Swarm's service.
-const SWARM_LABEL: &str = "com.docker.swarm.service.name";
 
 pub(super) fn plan(
     request: &DockerRequest,
@@ -35,7 +33,7 @@ pub(super) fn plan(
     if service.stage != ContainerStage::Removed {
         check_machine(found, facts)?;
     }
-    if ServiceRecord::from_service(found).is_none()
+    if (facts.is_read_only || ServiceRecord::from_service(found).is_none())
         && service.stage != ContainerStage::Removed
         && service.before.as_ref() == Some(&service.wanted)
     {
@@ -43,7 +41,7 @@ pub(super) fn plan(
         return Ok(());
     }
 
-    let before =
+    let mut before =
         ServiceRecord::from_service(found).or(service.before.take()).unwrap_or_else(|| {
             ServiceRecord {
                 files: grants::infer_files(&service.wanted.files, &spec.grants),
@@ -66,6 +64,9 @@ pub(super) fn plan(
                     }
                     None => before.constraints.clone(),
                 };
+            } else {
+                before.constraints.extend(found.inherited_constraint.clone());
+                add_swarm_machines(&mut service.wanted, &before, &spec, facts);
             }
             spec.labels.extend(owner_labels(&request.owner, &service.name));
             let warnings = merge(&service, &before, &mut spec, facts);
@@ -128,10 +129,14 @@ fn check_machine(service: &v1::ServiceInfo, facts: &ClusterFacts) -> Result<(), 
             && parsed.hostname().is_some()
             && !parsed.admits(&node)
         {
+            let remedy = if parsed.selects_machines() {
+                format!("--node-add {hostname}")
+            } else {
+                format!("--constraint-rm '{constraint}'")
+            };
             return Err(PlanRefusal(format!(
                 "service {0} gets no secrets on {hostname}, because of its constraint \
-                 {constraint}: start it on another machine, or run \"keyhole service update {0} \
-                 --constraint-rm '{constraint}'\"",
+                 {constraint}: start it on another machine, or run \"keyhole service update {0} {remedy}\"",
                 service.name
             )));
         }
@@ -184,24 +189,24 @@ fn create(
     facts: &ClusterFacts,
     steps: &mut Vec<PlanStep>,
 ) -> Result<(), PlanRefusal> {
-    if let Owner::Project(project) = owner {
-        service.wanted.constraints.clear();
-        match &facts.machine.node {
-            Some(_) => {
-                let list = MachineList::default().with(&facts.machine)?;
-                service.wanted.constraints.push(list.to_string());
-            }
-            None => steps.push(PlanStep::Warn(format!(
-                "any node can read the secrets of project {project}, because no node has the \
-                 engine's host name {}; restrict the project's services with 'keyhole service \
-                 update SERVICE --constraint-add node.hostname==NAME'",
-                facts.machine.name
-            ))),
-        }
-    }
-
     let labels = owner_labels(owner, &service.name).into_iter().collect();
     let mut spec = v1::SpecInfo { labels, ..v1::SpecInfo::default() };
+    match owner {
+        Owner::Project(project) if facts.machine.node.is_none() => {
+            return Err(PlanRefusal(format!(
+                "project {project} runs on the machine {}, and no node has that name; add that machine \
+                 with 'keyhole cluster join', or run this command there",
+                facts.machine.name
+            )));
+        }
+        Owner::Project(_) => {
+            service.wanted.constraints =
+                vec![MachineList::default().with(&facts.machine)?.to_string()];
+        }
+        Owner::Stack(_) | Owner::Swarm => {
+            add_swarm_machines(&mut service.wanted, &ServiceRecord::default(), &spec, facts)
+        }
+    }
     merge(&service, &ServiceRecord::default(), &mut spec, facts);
     steps.push(PlanStep::CreateService(v1::CreateServiceRequest {
         ask: false,
@@ -210,6 +215,7 @@ fn create(
         grants: spec.grants.iter().map(to_grant_input).collect(),
         constraints: spec.constraints,
         pods: Vec::new(),
+        any_node: None,
         update: spec.update,
     }));
     Ok(())
@@ -319,6 +325,7 @@ fn retire(
     } else {
         let was_retired = std::mem::replace(&mut record.is_retired, true);
         drop_unmodified_grants(&mut record, &mut spec);
+        record.constraints.extend(found.inherited_constraint.clone());
         if !has_operator_settings(&record, &spec) {
             steps.push(PlanStep::RemoveService { id: found.id.clone() });
             return;
@@ -374,6 +381,7 @@ fn has_operator_settings(record: &ServiceRecord, spec: &v1::SpecInfo) -> bool {
         failure_action: record.failure_action(),
     };
     !record.files.is_empty()
+        || spec.any_node
         || update_config(spec.update) != update
         || !spec.grants.is_empty()
         || BTreeSet::from_iter(&spec.constraints) != BTreeSet::from_iter(&record.constraints)
@@ -457,7 +465,8 @@ pub(crate) fn with_planned_windows(
         PlanStep::UpdateService(update) if update.service == service.id => Some(&update.secret_add),
         _ => None,
     })?;
-    let v1::SpecInfo { labels, grants, constraints, pods, update } = service.spec.clone()?;
+    let v1::SpecInfo { labels, grants, constraints, pods, any_node, update } =
+        service.spec.clone()?;
     let mut grants = Vec::from_iter(grants.iter().map(to_grant_input));
     for grant in &mut grants {
         if let Some(next) = planned.iter().find(|next| next.target == grant.target) {
@@ -466,7 +475,16 @@ pub(crate) fn with_planned_windows(
         }
     }
     let name = service.name.clone();
-    Some(v1::CreateServiceRequest { name, labels, grants, constraints, pods, update, ask: false })
+    Some(v1::CreateServiceRequest {
+        name,
+        labels,
+        grants,
+        constraints,
+        pods,
+        any_node: any_node.then_some(true),
+        update,
+        ask: false,
+    })
 }
 
 /// Undoes a change of a service. `before` is `None` if the change created it.

@@ -79,9 +79,11 @@ impl Keyhole {
                 constraints,
                 pods,
                 update,
+                any_node,
                 ask: _,
             }) => {
                 let spec = Some(v1::SpecInfo {
+                    any_node: any_node == Some(true),
                     labels,
                     grants: grants.into_iter().map(grant).collect(),
                     constraints,
@@ -293,16 +295,11 @@ fn an_operators_list_of_machines_is_never_extended() {
 }
 
 #[test]
-fn an_engine_without_a_node_of_its_name_gets_a_warning_and_no_constraint() {
+fn an_engine_without_a_node_is_refused() {
     let mut keyhole = Keyhole::new();
     keyhole.facts.machine.node = None;
-    keyhole.run(&up(&["pw"]));
-    assert!(keyhole.spec().constraints.is_empty());
-    assert!(
-        keyhole.warnings[0].contains("no node has the engine's host name a"),
-        "{:?}",
-        keyhole.warnings
-    );
+    let refusal = format!("{:?}", plan(&up(&["pw"]), &keyhole.facts).unwrap_err());
+    assert!(refusal.contains("no node has that name"), "{refusal}");
 }
 
 #[test]
@@ -415,4 +412,26 @@ fn a_machine_that_an_operator_has_excluded_is_refused_before_any_change() {
     let refusal = plan(&up(&["pw"]), &keyhole.on("b").facts).unwrap_err();
     assert!(refusal.0.contains("gets no secrets on b"), "{refusal:?}");
     plan(&shop(&[], ContainerStage::Removed), &keyhole.facts).unwrap();
+}
+
+#[test]
+fn each_deployment_renews_the_machines_of_a_swarm_and_names_a_labelled_one_by_its_id() {
+    let mut keyhole = Keyhole::new();
+    let deploy = DockerRequest { owner: Owner::Stack("shop".into()), ..up(&["pw"]) };
+    let ids = [1, 2].map(|n| keyhole_domain::NodeId::from_entropy([n; 16]).to_string());
+    keyhole.on("b");
+    for (node, id) in keyhole.facts.machine.all_nodes.iter_mut().zip(&ids) {
+        node.id.clone_from(id);
+    }
+    for (machines, is_labelled, expected) in [
+        (&["a"][..], false, "node.hostname==a".to_owned()),
+        (&["a", "b"], false, "node.hostname in a,b".to_owned()),
+        (&["a", "b"], true, format!("node.id in {}", ids.join(","))),
+        (&["a"], true, "node.hostname==a".to_owned()),
+    ] {
+        keyhole.facts.swarm_machines = machines.iter().map(|name| (*name).to_owned()).collect();
+        keyhole.facts.machine.all_nodes[1].is_restricted = is_labelled;
+        keyhole.run(&deploy);
+        assert_eq!(keyhole.spec().constraints, [expected]);
+    }
 }

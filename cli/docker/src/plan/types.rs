@@ -1,6 +1,6 @@
 //! The inputs and outputs of planning.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 
 pub(crate) use keyhole_domain::PROJECT_LABEL;
 use keyhole_proto::v1;
@@ -106,7 +106,7 @@ pub(crate) enum ContainerStage {
 pub(crate) struct EngineMachine {
     /// The host name that the engine reports.
     pub(crate) name: String,
-    /// The host name of its node. `None` if no node has such a name.
+    /// The host name of its node. `None` if it is unknown which node that is.
     pub(crate) node: Option<String>,
     /// The nodes of the whole cluster.
     pub(crate) all_nodes: Vec<v1::NodeInfo>,
@@ -120,6 +120,8 @@ pub(crate) struct ClusterFacts {
     /// Whether the operator may only read.
     pub(crate) is_read_only: bool,
     pub(crate) machine: EngineMachine,
+    /// For a Swarm's service: the host names of the nodes on which it runs, or may be scheduled.
+    pub(crate) swarm_machines: BTreeSet<String>,
     /// The result of looking up each name in the request. A name may also match a secret's id.
     pub(crate) secrets: BTreeMap<String, v1::SecretInfo>,
     pub(crate) services: BTreeMap<String, v1::ServiceInfo>,

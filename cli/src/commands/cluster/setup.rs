@@ -277,6 +277,9 @@ impl ClusterJoinArgs {
             let token = read_token(console, "node")?;
             let patience = self.wait_timeout.unwrap_or_else(|| default_patience(&token));
             join_node(console, &settings, self.address, token, patience).await?;
+            if keyhole_docker::is_in_swarm().await {
+                console.note("To admit this machine to its Swarm's services, run this on a manager of the Swarm: keyhole docker admit");
+            }
             ("keyhole node run".to_owned(), None)
         };
 

@@ -4,9 +4,7 @@ use std::collections::BTreeSet;
 use std::fmt::Display;
 use std::time::{Duration, UNIX_EPOCH};
 
-use keyhole_domain::{
-    FailureAction, Labels, NodeId, ReadPattern, SecretId, ServiceId, TaskId, UpdateConfig,
-};
+use keyhole_domain::{Labels, NodeId, ReadPattern, SecretId, ServiceId, TaskId, UpdateConfig};
 use keyhole_state::{
     ClusterChange, Command, CommandEffects, GrantRequest, NewNode, NewTemplate, NodeChange,
     Outcome, RowKey, ServiceChange, ServiceRequest, State,
@@ -112,11 +110,11 @@ impl ChangeList {
             }
             Command::ChangeCluster(change) => self.add_cluster(change),
             Command::RaiseLevel { level, .. } => {
-                for service in state.services_paused_by_raise(*level) {
-                    let before = service.spec.request();
-                    let mut paused = before.clone();
-                    paused.update.failure_action = Some(FailureAction::Pause);
-                    self.add_spec(state, service.name.as_str(), &before, &paused);
+                for service in state.services().values() {
+                    if let Some(next) = state.spec_after_raise(service, *level) {
+                        let before = service.spec.request();
+                        self.add_spec(state, service.name.as_str(), &before, &next.request());
+                    }
                 }
             }
             Command::NoteLevel { node, level } => {
@@ -193,6 +191,8 @@ impl ChangeList {
             self.add(service, ChangeKind::Granted(granted));
         }
         self.add_items(service, "constraint", &before.constraints, &next.constraints);
+        let any_node = |spec: &ServiceRequest| if spec.any_node { &["any-node"][..] } else { &[] };
+        self.add_items(service, "option", any_node(before), any_node(next));
         self.add_items(service, "pods", &before.pods, &next.pods);
         self.add_items(service, "update", &update_items(before.update), &update_items(next.update));
         self.add_label_keys(service, &before.labels, &next.labels);

@@ -76,8 +76,9 @@ impl<'a> Footprint<'a> {
             }
             // A removal may pass the name on to another node, whose tasks then get their files.
             Command::RemoveNode { .. } => Self::for_tasks(state.tasks().running().collect()),
-            Command::JoinNode(new) if !new.machine.is_empty() => {
-                let replaced = state.nodes().values().filter(|node| node.hostname == new.hostname);
+            // It may replace a node, or take its name.
+            Command::JoinNode(new) if !new.machine.is_empty() || new.terms.is_some() => {
+                let replaced = state.namesakes(&new.hostname);
                 Self::for_tasks(
                     replaced.flat_map(|node| state.tasks_of_node(node.id).running()).collect(),
                 )
@@ -113,6 +114,7 @@ impl<'a> Footprint<'a> {
             | Command::CreateOperator(_)
             | Command::ReplaceOperator { .. }
             | Command::RenewOperator { .. }
+            | Command::SetOperatorEnd { .. }
             | Command::RemoveOperator { .. }
             | Command::AddMember { .. }
             | Command::PromoteMember { .. }

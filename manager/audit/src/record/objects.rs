@@ -2,6 +2,8 @@
 
 use std::collections::BTreeMap;
 
+use std::time::{Duration, UNIX_EPOCH};
+
 use keyhole_domain::{NodeId, SecretId, ValueKey, Version};
 use keyhole_state::{
     Command, FallbackDecision, ItemSync, Member, NewNode, NewTemplate, Operator, RenderedResult,
@@ -47,6 +49,7 @@ pub(super) fn action(command: &Command) -> Option<&'static str> {
         Command::CreateOperator(_) => "operator.create",
         Command::ReplaceOperator { .. } => "operator.update",
         Command::RenewOperator { .. } => "operator.renew",
+        Command::SetOperatorEnd { .. } => "operator.expiry",
         Command::RemoveOperator { .. } => "operator.rm",
         Command::JoinNode(_) => "node.join",
         Command::ChangeNode { .. } => "node.update",
@@ -228,6 +231,9 @@ pub(super) fn objects(state: &State, command: &Command) -> Vec<Object> {
                 [Object::Text("replacing".to_owned()), operator(*id, state.operators().get(id))];
             new_operator(new).into_iter().chain(old).collect()
         }
+        Command::SetOperatorEnd { id, ends_at } => {
+            vec![operator(*id, state.operators().get(id)), Object::Text(describe_end(*ends_at))]
+        }
         Command::RenewOperator { id, .. } | Command::RemoveOperator { id } => {
             vec![operator(*id, state.operators().get(id))]
         }
@@ -384,7 +390,9 @@ fn new_operator(new: &Operator) -> Vec<Object> {
         [issuer].into_iter().chain(claims)
     });
     let role = [new.role.to_string()].into_iter().chain(pods).chain(login);
-    let texts = role.chain(secrets).chain(services).chain(new.recipients.iter().cloned());
+    let end = new.ends_at.map(|at| describe_end(Some(at)));
+    let texts =
+        role.chain(secrets).chain(services).chain(new.recipients.iter().cloned()).chain(end);
     [operator(new.id, Some(new))].into_iter().chain(texts.map(Object::Text)).collect()
 }
 
@@ -393,6 +401,16 @@ fn operator(id: NodeId, stored: Option<&Operator>) -> Object {
         id: id.to_string(),
         name: stored.map(|stored| stored.name.to_string()),
         rights: stored.map(operator_rights),
+    }
+}
+
+fn describe_end(ends_at: Option<keyhole_domain::Timestamp>) -> String {
+    match ends_at {
+        Some(at) => format!(
+            "until {}",
+            humantime::format_rfc3339_seconds(UNIX_EPOCH + Duration::from_nanos(at.0))
+        ),
+        None => "without an end".to_owned(),
     }
 }
 

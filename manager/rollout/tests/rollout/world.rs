@@ -132,7 +132,8 @@ impl World {
         }
         let label = (on_rotate != "none").then(|| (OnRotate::LABEL.into(), on_rotate.into()));
         let labels = Labels::new(label.into_iter().collect()).unwrap();
-        let mut spec = ServiceRequest { labels, grants, ..Default::default() };
+        let mut spec =
+            ServiceRequest { labels, grants, any_node: level >= 7, ..Default::default() };
         // The tests of fallbacks change this.
         spec.update.failure_action = (level >= 5).then_some(FailureAction::Pause);
         world.run(Command::CreateService { id: service(), name: "web".parse().unwrap(), spec });

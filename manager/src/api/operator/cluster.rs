@@ -1,13 +1,14 @@
 //! Shows the cluster's status, changes its settings, and replaces its value key, root CA and join
 //! tokens.
 
-use keyhole_domain::{JoinTerms, NEWEST_LEVEL};
+use keyhole_domain::{JoinTerms, NEWEST_LEVEL, Timestamp};
 use keyhole_proto::v1;
-use keyhole_state::{ClusterChange, Command, Rejection, State, TokenRole, UnconstrainedPolicy};
+use keyhole_state::plan::join_token::{TokenLifetime, TokenRequest};
+use keyhole_state::{ClusterChange, Command, Rejection, State, TokenRole};
 use tonic::Status;
 
 use super::cluster_info::describe;
-use super::store_keys;
+use super::{store_keys, to_status};
 use crate::authz::{Authorized, act};
 use crate::background::root_ca::ca_rotation_blocker;
 use crate::ca::{self, CaError, ImportedCa};
@@ -35,20 +36,20 @@ pub(super) async fn update(
     if let Some(seconds) = request.certificate_seconds {
         ca::check_lifetime(seconds).map_err(invalid)?;
     }
-    let unconstrained = match v1::Unconstrained::try_from(request.unconstrained) {
-        Ok(v1::Unconstrained::Unspecified) => None,
-        Ok(v1::Unconstrained::Allow) => Some(UnconstrainedPolicy::Allow),
-        Ok(v1::Unconstrained::Deny) => Some(UnconstrainedPolicy::Deny),
-        Err(_) => return Err(invalid("unconstrained must be allow or deny")),
-    };
+    if request.unconstrained() != v1::Unconstrained::Unspecified {
+        return Err(invalid(
+            "--unconstrained is gone, because each service now says where it runs; to open one to \
+             all nodes, run 'keyhole service update --any-node SERVICE'",
+        ));
+    }
     let change = ClusterChange {
-        unconstrained,
+        unconstrained: None,
         quota_bytes: request.quota_bytes,
         certificate_seconds: request.certificate_seconds,
         address: None,
     };
     let command = (change != ClusterChange::default()).then_some(Command::ChangeCluster(change));
-    let mut warnings = super::preview::file_loss(manager, by, &command, request.ask)?;
+    let mut warnings = Vec::new();
     if request.level > 0 {
         warnings.extend(raise_level(manager, by, request.level).await?);
     }
@@ -179,19 +180,27 @@ pub(super) async fn join_token(
             return Err(invalid("the role of a join token must be node or manager"));
         }
     };
-    let expiry = token_expiry(request.seconds)?;
     let terms = requested_terms(role, &request)?;
-    let is_lasting = role == TokenRole::Manager && expiry.is_none();
+    let lifetime = match request.seconds {
+        _ if request.is_unlimited => TokenLifetime::Unlimited,
+        0 => TokenLifetime::Default,
+        seconds => TokenLifetime::Seconds(seconds),
+    };
+    let now = clock::now();
+    let caller_ends_at =
+        manager.view(by, |state| state.operators().get(&by.subject().id()?)?.ends_at);
+    let wanted = TokenRequest { role, terms: &terms, lifetime, caller_ends_at };
+    let lifetime_seconds = wanted.seconds(now).map_err(to_status)?;
+    let expiry = wanted.expiry(lifetime_seconds, now);
     let show = if terms.is_empty() {
-        Command::ShowToken { role, is_lasting }
+        Command::ShowToken { role, is_lasting: false }
     } else {
-        let lifetime_seconds = u32::try_from(request.seconds).ok().filter(|seconds| *seconds != 0);
         Command::ShowGroupToken { terms: terms.clone(), lifetime_seconds }
     };
     if request.rotate {
         rotate_token(manager, by, role).await?;
     }
-    if is_lasting || !terms.is_empty() || !request.rotate {
+    if !terms.is_empty() || !request.rotate {
         manager.propose(by, show).await?;
     }
     manager.view_cluster(by, |state, cluster| {
@@ -202,7 +211,9 @@ pub(super) async fn join_token(
         Ok(v1::JoinTokenReply {
             token: token.reveal().to_string(),
             address: manager.own.address.clone(),
-            expires_at: u64::from(expiry.unwrap_or(0)) * 1_000_000_000,
+            expires_at: lifetime_seconds
+                .and(expiry)
+                .map_or(0, |at| Timestamp::from_secs(at.into()).0),
             has_stale_group_tokens: cluster.stale_group_tokens(clock::now()).next().is_some(),
             expired_nodes: state.expired_nodes().len() as u64,
         })
@@ -229,16 +240,6 @@ fn requested_terms(role: TokenRole, request: &v1::JoinTokenRequest) -> Reply<Joi
         )));
     }
     Ok(terms)
-}
-
-/// When a token expires, in seconds since 1970. A lifetime of 0 means never.
-fn token_expiry(lifetime_seconds: u64) -> Reply<Option<u32>> {
-    if lifetime_seconds == 0 {
-        return Ok(None);
-    }
-    u32::try_from(clock::unix_seconds().saturating_add(lifetime_seconds))
-        .map(Some)
-        .map_err(|_| invalid("the token would expire after the year 2105; use a shorter --expiry"))
 }
 
 async fn rotate_token(

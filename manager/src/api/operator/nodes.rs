@@ -111,7 +111,11 @@ pub(super) async fn remove(
             "node {hostname} is connected; stop it first, or use --force"
         )));
     }
-    let warning = manager.view(by, |state| expired_namesakes(state, &request.node, id));
+    let successor = request.successor.as_deref().map(str::parse).transpose().map_err(invalid)?;
+    let warning = manager.view(by, |state| {
+        expired_namesakes(state, &request.node, id)
+            .or_else(|| waiting_namesake(state, id, successor))
+    });
     if let Some(doubt) = &warning
         && request.ask
     {
@@ -121,7 +125,8 @@ pub(super) async fn remove(
     let has_tasks = manager.view(by, |state| state.tasks_of_node(id).running().next().is_some());
     let is_in_kubernetes = manager
         .view(by, |state| state.nodes().get(&id).is_some_and(|node| !node.machine.is_empty()));
-    manager.propose(by, Command::RemoveNode { id, is_forced: request.force }).await?;
+    let command = manager.view(by, |state| state.removal_command(id, request.force, successor));
+    manager.propose(by, command).await?;
     if has_tasks && !is_connected {
         manager.audit.record_lost_reads(id);
     }
@@ -131,6 +136,18 @@ pub(super) async fn remove(
         is_in_kubernetes,
         warnings: Vec::from_iter(warning),
         ..v1::Removed::default()
+    })
+}
+
+/// Says that a removal does not give the node's name to a machine that waits for it.
+fn waiting_namesake(state: &State, id: NodeId, successor: Option<NodeId>) -> Option<String> {
+    let removed = state.member_or_expired_node(id).filter(|node| !node.is_name_withheld)?;
+    let waiting = state.namesakes(&removed.hostname).find(|node| node.is_name_withheld)?.id;
+    state.heir_of(removed, successor).is_none().then(|| {
+        format!(
+            "node {waiting} has joined under the same name, and does not get it by this \
+             removal; if it should, remove it too, and join it again"
+        )
     })
 }
 

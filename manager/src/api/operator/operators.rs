@@ -3,11 +3,10 @@
 //! Invariant: a certificate is issued only for an operator in the replicated state. Only the public
 //! key comes from the request.
 
-use keyhole_domain::{NodeId, OperatorName};
+use keyhole_domain::{NodeId, OperatorName, Timestamp};
 use keyhole_proto::v1;
 use keyhole_state::login::PERSON_SESSION;
 use keyhole_state::{Cluster, Command, Operator, Rejection, Scope, State};
-use keyhole_wire::status::question;
 use keyhole_wire::tls::Role;
 use keyhole_wire::tls::certificate::{csr_public_key, public_key_digest};
 use tonic::Status;
@@ -39,6 +38,9 @@ pub(super) async fn create(
     })?;
     let scope = Scope::new(&request.secrets, &request.services).map_err(invalid)?;
     check_recipients(role, &scope, &request.recipients)?;
+    let replaced = request.replaces.as_deref().map(|id| find(manager, by, id)).transpose()?;
+    let ends_at =
+        end_after(request.access_seconds)?.or(replaced.as_ref().and_then(|old| old.ends_at));
     let mut operator = Operator {
         id: NodeId::from_entropy(entropy()?),
         name,
@@ -51,16 +53,22 @@ pub(super) async fn create(
         login: WireForm::from_wire(request.login, "login").map_err(invalid)?,
         renewed_for_ca: None,
         older_copy: None,
+        ends_at,
         recipients: request.recipients,
         pods: request.pods.as_deref().map(str::parse).transpose().map_err(invalid)?,
     };
+    let keeps_rights =
+        replaced.as_ref().is_some_and(|old| (old.role, &old.scope) == (role, &operator.scope));
+    if operator.has_half_open_scope() && !keeps_rights {
+        return Err(invalid(format!(
+            "with --services alone, this {role} could grant any secret to its services; limit those \
+             with --secrets PATTERN, or allow all with --secrets '*'"
+        )));
+    }
     let mut warning = None;
     if let Some(rule) = &operator.login {
         rule.validate().map_err(invalid)?;
-        let doubt = match rule.warning().map(str::to_owned) {
-            Some(doubt) if request.ask && rule.has_public_issuer() => return Err(question(doubt)),
-            doubt => doubt,
-        };
+        let doubt = rule.warning().map(str::to_owned);
         operator.seconds = PERSON_SESSION.as_secs();
         operator.pods = None;
         warning = manager
@@ -81,8 +89,8 @@ pub(super) async fn create(
         }
         let created = manager.view(by, |state| info(state, &operator));
         let operator = Box::new(operator);
-        let command = match request.replaces {
-            Some(id) => Command::ReplaceOperator { id: id.parse().map_err(invalid)?, operator },
+        let command = match replaced {
+            Some(old) => Command::ReplaceOperator { id: old.id, operator },
             None => Command::CreateOperator(operator),
         };
         manager.propose(by, command).await?;
@@ -103,6 +111,30 @@ pub(super) async fn create(
     let id = operator.id;
     manager.propose(by, Command::CreateOperator(Box::new(operator))).await?;
     issue_certificate(manager, by, id, &request.csr)
+}
+
+pub(super) async fn set_end(
+    manager: &Manager,
+    by: &Authorized<act::SetOperatorEnd>,
+    request: v1::SetOperatorEndRequest,
+) -> Reply<v1::OperatorInfo> {
+    let operator = find(manager, by, &request.operator)?;
+    let ends_at = end_after(request.access_seconds)?;
+    manager.propose(by, Command::SetOperatorEnd { id: operator.id, ends_at }).await?;
+    Ok(manager.view(by, |state| info(state, &Operator { ends_at, ..operator })))
+}
+
+fn end_after(seconds: Option<u64>) -> Reply<Option<Timestamp>> {
+    let Some(seconds) = seconds else { return Ok(None) };
+    let end =
+        seconds.checked_mul(1_000_000_000).and_then(|nanos| clock::now().0.checked_add(nanos));
+    Ok(Some(Timestamp(
+        end.ok_or_else(|| invalid("--expiry is too long; use a shorter time, or 'never'"))?,
+    )))
+}
+
+fn find(manager: &Manager, by: &AuthorizedCaller, text: &str) -> Reply<Operator> {
+    manager.view(by, |state| state.find_operator(text).cloned()).map_err(|error| rejected(&error))
 }
 
 fn check_recipients(role: keyhole_state::Role, scope: &Scope, recipients: &[String]) -> Reply<()> {
@@ -228,15 +260,13 @@ pub(super) async fn remove(
     by: &Authorized<act::RemoveOperator>,
     request: v1::ObjectRequest,
 ) -> Reply<v1::Removed> {
-    let (id, name) = manager.view(by, |state| {
-        let operator = state.find_operator(&request.object).map_err(|e| rejected(&e))?;
-        Ok::<_, Status>((operator.id, operator.name.to_string()))
-    })?;
+    let Operator { id, name, .. } = find(manager, by, &request.object)?;
     manager.propose(by, Command::RemoveOperator { id }).await?;
-    Ok(v1::Removed { id: id.to_string(), name, ..v1::Removed::default() })
+    Ok(v1::Removed { id: id.to_string(), name: name.to_string(), ..v1::Removed::default() })
 }
 
 fn info(state: &State, operator: &Operator) -> v1::OperatorInfo {
+    let expiry = state.access_expiry(operator, clock::now());
     v1::OperatorInfo {
         id: operator.id.to_string(),
         name: operator.name.to_string(),
@@ -244,7 +274,11 @@ fn info(state: &State, operator: &Operator) -> v1::OperatorInfo {
         secrets: operator.scope.secrets().iter().map(ToString::to_string).collect(),
         services: operator.scope.services().iter().map(ToString::to_string).collect(),
         created_at: operator.created_at.0,
-        expires_at: state.access_expiry(operator, clock::now()).0,
+        expires_at: operator
+            .ends_at
+            .map_or(expiry, |end| if operator.has_key() { end.min(expiry) } else { end })
+            .0,
+        ends_at: operator.ends_at.map(|at| at.0),
         seconds: operator.seconds,
         login: operator.login.to_wire(),
         recipients: operator.recipients.clone(),

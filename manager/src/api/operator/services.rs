@@ -9,11 +9,11 @@ use keyhole_domain::{FileMode, ServiceId, ServiceName, Version};
 use keyhole_proto::v1;
 use keyhole_rollout::PROGRESS_TIMEOUT;
 use keyhole_state::plan::PlanError;
+use keyhole_state::plan::placement::place_new;
 use keyhole_state::plan::service_spec::{GrantArgs, ServiceArgs, UpdateArgs, check_on_rotate};
 use keyhole_state::plan::service_warnings::constraint_warnings;
 use keyhole_state::{
-    Command, Grant, LookupIntent, Rollout, ScopedState, Service, ServiceRequest, ServiceSpec,
-    TaskAdmission,
+    Command, Grant, LookupIntent, Rollout, ScopedState, Service, ServiceSpec, TaskAdmission,
 };
 use keyhole_wire::records::{update_config, update_config_record};
 use tonic::Status;
@@ -35,19 +35,23 @@ pub(super) async fn create(
     request: v1::CreateServiceRequest,
 ) -> Reply<v1::ServiceChanged> {
     let name: ServiceName = request.name.parse().map_err(invalid)?;
-    let spec = service_args(&request).spec_without_grants().map_err(to_status)?;
+    let mut spec = service_args(&request).spec_without_grants().map_err(to_status)?;
     let id = ServiceId::from_entropy(entropy()?);
     let create = async |inputs: Vec<v1::GrantInput>| {
         let grants: Result<_, PlanError> = manager.read_scoped(by, |scoped| {
             inputs.iter().map(|input| grant_args(input).resolve(scoped)).collect()
         });
-        let spec = ServiceRequest { grants: grants.map_err(to_status)?, ..spec };
+        spec.grants = grants.map_err(to_status)?;
+        let added =
+            manager.view(by, |state| place_new(state, &name, &mut spec)).map_err(to_status)?;
         let command = Command::CreateService { id, name, spec };
         let leaks = preview::leaked_pins(manager, by, &command);
         let mut warnings = preview::ask_or_warn(leaks, request.ask)?;
         warnings.extend(preview::split_pairs(manager, by, &command)?);
         let applied = manager.propose(by, command).await?;
-        Ok(add_warnings((service_changed(manager, by, &applied, id)?, warnings)))
+        let mut changed = service_changed(manager, by, &applied, id)?;
+        changed.added_constraint = added.map(|constraint| constraint.to_string());
+        Ok(add_warnings((changed, warnings)))
     };
     with_fields(manager, by, &request.grants, create).await.map(add_warnings)
 }
@@ -180,6 +184,7 @@ pub(super) fn service_args(request: &v1::CreateServiceRequest) -> ServiceArgs<'_
         grants: request.grants.iter().map(grant_args).collect(),
         constraints: &request.constraints,
         pods: &request.pods,
+        any_node: request.any_node,
         update: update_config(request.update),
     }
 }
@@ -199,6 +204,8 @@ fn update_args<'a>(
         constraint_add: &request.constraint_add,
         pods_rm: &request.pods_rm,
         pods_add: &request.pods_add,
+        node_add: &request.node_add,
+        any_node: request.any_node,
         update: request.update.map(|record| update_config(Some(record))),
         keeps_failure_action: request.update.is_some_and(|record| record.failure_action.is_none()),
         keep_running: request.keep_running,
@@ -264,6 +271,7 @@ pub(super) fn info(scoped: ScopedState<'_>, service: &Service) -> v1::ServiceInf
         retained: retained.collect(),
         has_failed_rollout: rollout.is_some_and(can_be_dismissed),
         has_fallback: service.fallback.is_some(),
+        inherited_constraint: service.inherited_constraint().map(ToString::to_string),
         is_restarting: service.spec.restarts()
             && rollout.is_some_and(|one| !one.progress.steps.is_empty()),
     }
@@ -303,6 +311,7 @@ fn spec_info(scoped: ScopedState<'_>, spec: &ServiceSpec) -> v1::SpecInfo {
         grants: spec.grants.iter().map(|grant| grant_info(scoped, grant)).collect(),
         constraints: spec.constraints.iter().map(ToString::to_string).collect(),
         pods: spec.pods.iter().map(ToString::to_string).collect(),
+        any_node: spec.any_node,
         update: update_config_record(spec.update),
     }
 }

@@ -45,6 +45,9 @@ const REPOSITORY_CHOICES: [&str; 24] = [
     "workflow",
     "workflow_sha",
 ];
+/// Each token of a job on a public issuer has one of these claims, and no token of a person does.
+const JOB_CLAIMS: [&str; 5] =
+    ["job_id", "pipeline_id", "project_id", "run_id", "runner_environment"];
 /// These claims are never lists.
 const SINGLE_CLAIMS: [&str; 7] =
     ["email", "preferred_username", "project_id", "ref", "repository", "repository_id", "sub"];
@@ -109,6 +112,11 @@ pub enum LoginRefusal {
     TooOld,
     #[error("the token is not valid yet; check the clocks of the provider and the managers")]
     TooEarly,
+    #[error(
+        "the operator's claims name no owner, so a stranger could meet them; an admin has to add one, \
+         such as the repository's id, with 'keyhole operator update'"
+    )]
+    NoOwner,
     #[error("the token belongs to another login")]
     Nonce,
     #[error("the token has no usable claim 'sub'")]
@@ -142,20 +150,27 @@ impl TokenClaims {
 }
 
 impl LoginRule {
-    /// Says how somebody else could meet the claims.
+    /// Says how another repository of a private issuer could meet the claims.
     pub fn warning(&self) -> Option<&'static str> {
-        match PublicIssuer::find(&self.settings.issuer) {
-            Some(issuer) => {
-                let mut claims = self.claims.iter();
-                let has_owner = claims.any(|claim| issuer.names_owner(&claim.name, &claim.value));
-                (!has_owner).then_some(NO_OWNER)
-            }
-            None => self.has_only_choices().then_some(ANY_REPOSITORY),
-        }
+        self.has_only_choices().then_some(ANY_REPOSITORY)
     }
 
-    pub fn has_public_issuer(&self) -> bool {
-        PublicIssuer::find(&self.settings.issuer).is_some()
+    /// Whether the issuer is public, and a stranger could meet the claims. A rule with a claim that
+    /// only jobs have is for jobs.
+    pub fn is_open(&self) -> bool {
+        let is_for_jobs = self.claims.iter().any(|claim| {
+            REPOSITORY_CHOICES.contains(&claim.name.as_str())
+                || JOB_CLAIMS.contains(&claim.name.as_str())
+        });
+        !self.keeps_strangers_out(is_for_jobs)
+    }
+
+    fn keeps_strangers_out(&self, is_job: bool) -> bool {
+        PublicIssuer::find(&self.settings.issuer).is_none_or(|issuer| {
+            self.claims.iter().any(|RequiredClaim { name, value }| {
+                issuer.names_owner(name, value) || (!is_job && issuer.names_person(name))
+            })
+        })
     }
 
     fn has_only_choices(&self) -> bool {
@@ -192,8 +207,8 @@ impl LoginRule {
                  repository_id=42",
             );
         }
-        if self.has_only_choices() && self.has_public_issuer() {
-            return Err(ANY_REPOSITORY);
+        if self.is_open() {
+            return Err(NO_OWNER);
         }
         if SINGLE_CLAIMS.iter().any(|name| self.values(name).len() > 1) {
             return Err(
@@ -244,6 +259,11 @@ impl LoginRule {
         }
         if token.values.contains_key("nonce") && token.text("nonce") != Some(nonce) {
             return Err(LoginRefusal::Nonce);
+        }
+
+        if !self.keeps_strangers_out(JOB_CLAIMS.iter().any(|name| token.values.contains_key(*name)))
+        {
+            return Err(LoginRefusal::NoOwner);
         }
 
         // Anybody can type a colleague's address into their own profile.
@@ -332,7 +352,8 @@ mod tests {
     fn a_public_issuer_needs_a_claim_that_others_cannot_meet() {
         for (issuer, name, value, is_valid) in [
             ("https://gitlab.com", "ref_protected", "true", false),
-            ("https://gitlab.com", "groups_direct", "ops", true),
+            ("https://gitlab.com", "groups_direct", "ops", false),
+            ("https://gitlab.com", "project_id", "7", true),
             ("https://token.actions.githubusercontent.com", "environment", "prod", false),
             ("https://token.actions.githubusercontent.com", "sub", "repo:a/b:pull_request", true),
             ("https://token.actions.githubusercontent.com/company", "environment", "prod", true),
@@ -348,7 +369,7 @@ mod tests {
     }
 
     #[test]
-    fn only_a_claim_for_the_owner_ends_the_warning_for_a_public_issuer() {
+    fn a_rule_for_a_public_issuer_has_to_name_its_owner() {
         let github = "https://token.actions.githubusercontent.com";
         for (issuer, name, value, is_open) in [
             (github, "job_workflow_ref", "a/b/.github/workflows/c.yml@refs/heads/main", true),
@@ -357,6 +378,7 @@ mod tests {
             (github, "sub", "repo:a/b:pull_request", false),
             (github, "sub", "repository_owner_id:7:environment:prod", false),
             (github, "repository_id", "42", false),
+            (github, "actor", "ann", true),
             ("https://gitlab.com/", "runner_id", "1", true),
             ("https://gitlab.com", "groups_direct", "ops", false),
             ("https://agent.buildkite.com", "pipeline_slug", "deploy", true),
@@ -367,8 +389,20 @@ mod tests {
         ] {
             let mut rule = rule(name, value);
             rule.settings.issuer = issuer.into();
-            assert_eq!((rule.validate(), rule.warning().is_some()), (Ok(()), is_open), "{rule:?}");
+            assert_eq!(rule.validate().is_err(), is_open, "{rule:?}");
+            let token = token(&format!("iss={issuer} {name}={value}"));
+            assert_eq!(rule.admit(&token, "", NOW).is_err(), is_open, "as a stored rule: {rule:?}");
         }
+    }
+
+    #[test]
+    fn a_group_admits_a_person_but_not_a_job_that_the_person_has_triggered() {
+        let mut rule = rule("groups_direct", "ops");
+        rule.settings.issuer = "https://gitlab.com".into();
+        let person = "iss=https://gitlab.com groups_direct=ops";
+        assert!(rule.admit(&token(person), "", NOW).is_ok());
+        let job = rule.admit(&token(&format!("{person} job_id=1 project_id=2")), "", NOW);
+        assert!(matches!(job, Err(LoginRefusal::NoOwner)));
     }
 
     #[test]

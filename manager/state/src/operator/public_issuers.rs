@@ -6,6 +6,9 @@ pub(super) struct PublicIssuer {
     address: &'static str,
     /// They name an account, a repository or a pipeline that only its owner can act as.
     owner_claims: &'static [&'static str],
+    /// They name a person or a group. In a job's token, they describe whoever has triggered the job, which
+    /// a stranger's repository can bring about.
+    person_claims: &'static [&'static str],
     /// An organisation can leave its own name out of `sub`.
     has_custom_subjects: bool,
 }
@@ -13,8 +16,6 @@ pub(super) struct PublicIssuer {
 const CODEBERG_ACTIONS: PublicIssuer = PublicIssuer {
     address: "https://codeberg.org/api/actions",
     owner_claims: &[
-        "actor",
-        "actor_id",
         "repository",
         "repository_id",
         "repository_owner",
@@ -22,6 +23,7 @@ const CODEBERG_ACTIONS: PublicIssuer = PublicIssuer {
         "sub",
         "workflow_ref",
     ],
+    person_claims: &[],
     has_custom_subjects: false,
 };
 
@@ -30,8 +32,6 @@ const PUBLIC_ISSUERS: [PublicIssuer; 5] = [
     PublicIssuer {
         address: "https://token.actions.githubusercontent.com",
         owner_claims: &[
-            "actor",
-            "actor_id",
             "enterprise",
             "enterprise_id",
             "repository",
@@ -40,30 +40,24 @@ const PUBLIC_ISSUERS: [PublicIssuer; 5] = [
             "repository_owner_id",
             "workflow_ref",
         ],
+        person_claims: &[],
         has_custom_subjects: true,
     },
     // Everybody shares the hosted runners (`runner_id`).
     PublicIssuer {
         address: "https://gitlab.com",
         owner_claims: &[
-            "email",
-            "groups",
-            "groups_direct",
             "job_namespace_id",
             "job_namespace_path",
             "job_project_id",
             "job_project_path",
             "namespace_id",
             "namespace_path",
-            "nickname",
-            "preferred_username",
             "project_id",
             "project_path",
             "sub",
-            "user_email",
-            "user_id",
-            "user_login",
         ],
+        person_claims: &["email", "groups", "groups_direct", "nickname", "preferred_username"],
         has_custom_subjects: false,
     },
     // Each organisation chooses the slugs and keys of its own pipelines, steps and queues.
@@ -77,12 +71,14 @@ const PUBLIC_ISSUERS: [PublicIssuer; 5] = [
             "queue_id",
             "sub",
         ],
+        person_claims: &[],
         has_custom_subjects: false,
     },
     CODEBERG_ACTIONS,
     PublicIssuer {
         address: "https://codeberg.org",
-        owner_claims: &["email", "groups", "preferred_username", "sub"],
+        owner_claims: &["sub"],
+        person_claims: &["email", "groups", "preferred_username"],
         ..CODEBERG_ACTIONS
     },
 ];
@@ -90,6 +86,10 @@ const PUBLIC_ISSUERS: [PublicIssuer; 5] = [
 impl PublicIssuer {
     pub(super) fn find(address: &str) -> Option<&'static Self> {
         PUBLIC_ISSUERS.iter().find(|issuer| issuer.address == address.trim_end_matches('/'))
+    }
+
+    pub(super) fn names_person(&self, claim: &str) -> bool {
+        self.person_claims.contains(&claim)
     }
 
     pub(super) fn names_owner(&self, claim: &str, value: &str) -> bool {

@@ -8,10 +8,7 @@ use std::fmt;
 use keyhole_domain::{NodeId, ServiceId};
 
 use super::service_warnings::contradictory;
-use crate::{
-    Command, Node, NodeChange, Service, ServiceRequest, State, Task, TaskAdmission,
-    UnconstrainedPolicy,
-};
+use crate::{Command, Node, NodeChange, Service, ServiceRequest, State, Task, TaskAdmission};
 
 const MAX_LISTED: usize = 5;
 
@@ -61,12 +58,6 @@ fn losses(state: &State, command: &Command) -> Vec<GroupLoss> {
             .flat_map(|change| by_replacement(state, change.id, change.spec.as_ref()))
             .collect(),
         Command::ChangeNode { id, change } => Vec::from_iter(on_node(state, *id, change)),
-        Command::ChangeCluster(change)
-            if change.unconstrained == Some(UnconstrainedPolicy::Deny) =>
-        {
-            let open = state.services().values().filter(|service| service.spec.is_unconstrained());
-            open.flat_map(|service| by_replacement(state, service.id, None)).collect()
-        }
         _ => Vec::new(),
     }
 }
@@ -83,12 +74,13 @@ fn tasks_with_files(state: &State, service: ServiceId) -> impl Iterator<Item = &
 
 fn by_placement(state: &State, service: &Service, spec: &ServiceRequest) -> GroupLoss {
     let mut loss = GroupLoss::for_service(service);
-    if (&spec.constraints, &spec.pods) == (&service.spec.constraints, &service.spec.pods) {
-        return loss;
-    }
     let mut changed = service.clone();
     changed.spec.constraints.clone_from(&spec.constraints);
     changed.spec.pods.clone_from(&spec.pods);
+    changed.spec.any_node = spec.any_node;
+    if changed.spec == service.spec {
+        return loss;
+    }
     let mut refusals: Vec<String> = tasks_with_files(state, service.id)
         .filter_map(|task| state.task_refusal(task, &changed, state.nodes().get(&task.node)?))
         .collect();

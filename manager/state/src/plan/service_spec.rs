@@ -11,8 +11,8 @@ use keyhole_domain::{
     UpdateConfig, Version, Window, redact_secret_name,
 };
 
-use super::PlanError;
 use super::labels::edit_labels;
+use super::{PlanError, placement};
 use crate::{
     Command, Grant, GrantRequest, LookupIntent, Rejection, RunningTasks, ScopedState, Service,
     ServiceRequest, Template,
@@ -71,6 +71,8 @@ pub struct ServiceArgs<'a> {
     pub grants: Vec<GrantArgs<'a>>,
     pub constraints: &'a [String],
     pub pods: &'a [String],
+    /// `None` if a service file does not have this key.
+    pub any_node: Option<bool>,
     pub update: UpdateConfig,
 }
 
@@ -80,13 +82,16 @@ impl ServiceArgs<'_> {
         check_on_rotate(&self.labels)?;
         let constraints =
             self.constraints.iter().map(|text| text.parse().map_err(PlanError::invalid));
-        Ok(ServiceRequest {
+        let mut spec = ServiceRequest {
             labels: Labels::new(self.labels.clone()).map_err(PlanError::invalid)?,
             grants: Vec::new(),
             constraints: constraints.collect::<Result<_, _>>()?,
             pods: append_unique(Vec::new(), self.pods)?,
+            any_node: false,
             update: self.update,
-        })
+        };
+        spec.any_node = self.any_node == Some(true) && !spec.has_own_machines();
+        Ok(spec)
     }
 }
 
@@ -104,6 +109,9 @@ pub struct UpdateArgs<'a> {
     pub constraint_add: &'a [String],
     pub pods_rm: &'a [String],
     pub pods_add: &'a [String],
+    /// Host names or ids of nodes to admit.
+    pub node_add: &'a [String],
+    pub any_node: bool,
     pub update: Option<UpdateConfig>,
     /// Whether `update` leaves the failure action as it is.
     pub keeps_failure_action: bool,
@@ -151,7 +159,12 @@ impl UpdateArgs<'_> {
         if self.keeps_failure_action {
             update.failure_action = spec.update.failure_action;
         }
-        let spec = ServiceRequest { labels, grants, constraints, pods, update };
+        let mut spec =
+            ServiceRequest { labels, grants, constraints, pods, any_node: spec.any_node, update };
+        for node in self.node_add {
+            placement::add_node(scoped.state, &mut spec, node)?;
+        }
+        placement::check_update(service, &mut spec, self.any_node)?;
         Ok(Command::UpdateService { id: service.id, expected: service.index, spec, running })
     }
 

@@ -1,18 +1,19 @@
-//! Warns of constraints that let a service run on every node, or on none.
+//! Warns of constraints that let a service run on no node.
 
 use keyhole_domain::ServiceName;
 
-use crate::{ServiceRequest, State, UnconstrainedPolicy};
+use crate::{ServiceRequest, State};
 
 pub fn constraint_warnings(
     state: &State,
     name: &ServiceName,
     spec: &ServiceRequest,
 ) -> Vec<String> {
-    let unschedulable = contradictory(name, spec)
+    contradictory(name, spec)
         .or_else(|| unmet(state, name, spec))
-        .or_else(|| refused_by_all(state, name, spec));
-    unconstrained(state, name, spec).into_iter().chain(unschedulable).collect()
+        .or_else(|| refused_by_all(state, name, spec))
+        .into_iter()
+        .collect()
 }
 
 fn unmet(state: &State, name: &ServiceName, spec: &ServiceRequest) -> Option<String> {
@@ -41,21 +42,6 @@ pub(super) fn contradictory(name: &ServiceName, spec: &ServiceRequest) -> Option
     ))
 }
 
-fn unconstrained(state: &State, name: &ServiceName, spec: &ServiceRequest) -> Option<String> {
-    if !spec.constraints.is_empty() || !spec.pods.is_empty() || spec.grants.is_empty() {
-        return None;
-    }
-    Some(match state.cluster()?.unconstrained {
-        UnconstrainedPolicy::Allow => format!(
-            "service {name} has no constraint: any node of the cluster may run it and read its secrets; \
-             add --constraint to name the nodes",
-        ),
-        UnconstrainedPolicy::Deny => format!(
-            "service {name} has no constraint, so no node may run it (unconstrained=deny); add --constraint",
-        ),
-    })
-}
-
 #[cfg(test)]
 mod tests {
     use super::*;
@@ -72,9 +58,8 @@ mod tests {
     }
 
     #[test]
-    fn missing_unmet_and_contradictory_constraints_are_reported() {
+    fn unmet_and_contradictory_constraints_are_reported() {
         assert_eq!(warnings(&["node.hostname==n0"]), "");
-        assert!(warnings(&[]).contains("has no constraint"));
         assert!(warnings(&["node.hostname==n1"]).contains("cannot start yet"));
         assert!(warnings(&["node.hostname==n0", "node.hostname==n1"]).contains("cannot run"));
     }

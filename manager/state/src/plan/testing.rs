@@ -74,7 +74,7 @@ impl TestCluster {
     pub(super) fn create_service(&mut self, name: &str, grants: &[GrantArgs<'_>]) -> ServiceId {
         let id = ServiceId::from_entropy(self.entropy());
         let grants = grants.iter().map(|grant| grant.resolve(self.unscoped()).unwrap()).collect();
-        let spec = ServiceRequest { grants, ..Default::default() };
+        let spec = ServiceRequest { grants, any_node: true, ..Default::default() };
         self.apply(Command::CreateService { id, name: name.parse().unwrap(), spec });
         id
     }

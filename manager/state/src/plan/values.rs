@@ -5,7 +5,7 @@
 use keyhole_domain::Timestamp;
 
 use super::key_pairs::PublicKeys;
-use crate::problems::format_date;
+use crate::date::format_date;
 
 /// What a value contains. All of it is public.
 #[derive(Debug, Clone, Default)]

@@ -1,6 +1,6 @@
 //! Cluster-wide problems: quorum, managers, certificates, backups and the quota.
 
-use keyhole_domain::{shell_quote, time_argument};
+use keyhole_domain::{Timestamp, shell_quote};
 
 use super::{
     ClusterFacts, Collector, DAY_NANOS, HOUR_NANOS, ManagerFacts, Outage, Problem, ProblemKind,
@@ -52,7 +52,6 @@ impl Collector<'_> {
         self.check_logins(cluster);
         self.check_login_rules();
         self.check_backup(cluster);
-        self.check_manager_token(cluster);
         self.check_group_tokens(cluster);
         self.check_quota(cluster);
     }
@@ -132,7 +131,14 @@ impl Collector<'_> {
 
     fn check_operators(&mut self) {
         let state = self.visible.state;
-        for operator in state.operators().values().filter(|operator| operator.has_key()) {
+        for operator in state.operators().values() {
+            if let Some(problem) = self.end_of_access(operator) {
+                self.add(problem);
+                continue;
+            }
+            if !operator.has_key() {
+                continue;
+            }
             let name = operator.name.as_str();
             let certificate_expiry = operator.certificate_expiry(self.facts.now);
             let expiry = state.access_expiry(operator, self.facts.now);
@@ -140,7 +146,7 @@ impl Collector<'_> {
             let (detail, command) = if self.has_expired(expiry) {
                 (
                     "it needs a new credentials file in place of its old one, from",
-                    recreate_command(operator),
+                    recreate_command(operator, self.facts.now),
                 )
             } else if operator.role == Role::Rotator && !self.expires_within(warning_nanos, expiry)
             {
@@ -176,19 +182,45 @@ impl Collector<'_> {
         }
     }
 
+    fn end_of_access(&self, operator: &Operator) -> Option<Problem> {
+        let Operator { name, created_at, ends_at, .. } = operator;
+        let end = (*ends_at)?;
+        if !self.expires_within(expiry_warning_nanos(end.0.saturating_sub(created_at.0)), end) {
+            return None;
+        }
+        let extend = format!("keyhole operator update --expiry 30d {name}");
+        if !self.has_expired(end) {
+            let detail = "the operator's access ends then; unless that is intended, run";
+            return Some(self.expiry_problem("operator", name.as_str(), end, detail, &extend));
+        }
+        let detail = format!("the operator's access has ended; extend it with '{extend}', or run");
+        let problem = self.expiry_problem(
+            "operator",
+            name.as_str(),
+            end,
+            &detail,
+            &format!("keyhole operator rm {name}"),
+        );
+        Some(Problem {
+            kind: ProblemKind::OperatorExpired,
+            explains: self.work_of(operator),
+            ..problem
+        })
+    }
+
     fn check_login_rules(&mut self) {
         for Operator { name, login, .. } in self.visible.state.operators().values() {
-            let Some(rule) = login.as_ref().filter(|rule| rule.warning().is_some()) else {
+            let Some(rule) = login else { continue };
+            let (kind, effect) = if rule.is_open() {
+                (ProblemKind::OpenLogin, "could meet its claims, so nobody can log in")
+            } else if rule.warning().is_some() {
+                (ProblemKind::WideLogin, "can log in as this operator")
+            } else {
                 continue;
             };
-            let kind = if rule.has_public_issuer() {
-                ProblemKind::OpenLogin
-            } else {
-                ProblemKind::WideLogin
-            };
             let text = format!(
-                "any repository at {} can log in as this operator; give 'keyhole operator update' its \
-                 claims and one for the id of its repository or organisation; to see them",
+                "any repository at {} {effect}; give 'keyhole operator update' its claims and one for the \
+                 id of its repository or organisation; to see them",
                 rule.settings.issuer
             );
             let command = format!("keyhole operator inspect --pretty {name}");
@@ -248,20 +280,6 @@ impl Collector<'_> {
         };
         let problem = Problem::new(ProblemKind::Backup, "", text, "keyhole cluster backup --help");
         self.add(Problem { symptom: Some(Symptom::NoBackup), ..problem });
-    }
-
-    fn check_manager_token(&mut self, cluster: &Cluster) {
-        if let Some(at) = cluster.manager_token_shown_at
-            && self.age_nanos(at) >= DAY_NANOS
-        {
-            let age = short_duration(self.age_nanos(at));
-            let text = format!(
-                "the join token for managers was shown {age} ago, and gives access to all \
-                     secrets"
-            );
-            let command = "keyhole cluster join-token --rotate --expiry 1h manager";
-            self.add(Problem { at, ..Problem::new(ProblemKind::OldToken, "", text, command) });
-        }
     }
 
     fn check_group_tokens(&mut self, cluster: &Cluster) {
@@ -356,8 +374,11 @@ impl Collector<'_> {
     }
 }
 
-/// Creates an operator again, with its role, scope and lifetime.
-fn recreate_command(Operator { name, role, scope, recipients, seconds, .. }: &Operator) -> String {
+/// Creates an operator again, with its role, scope and end.
+fn recreate_command(
+    Operator { name, role, scope, recipients, ends_at, .. }: &Operator,
+    now: Timestamp,
+) -> String {
     let mut options = vec![format!("--role {role}")];
     for (option, patterns) in [("secrets", scope.secrets()), ("services", scope.services())] {
         options.extend(
@@ -369,8 +390,9 @@ fn recreate_command(Operator { name, role, scope, recipients, seconds, .. }: &Op
     options.extend(
         recipients.iter().map(|recipient| format!("--recipient {}", shell_quote(recipient))),
     );
-    options
-        .push(format!("--expiry {}", time_argument(u32::try_from(*seconds).unwrap_or(u32::MAX))));
+    if let Some(end) = ends_at {
+        options.push(format!("--expiry {}h", end.since(now).as_secs() / 3600 + 1));
+    }
     format!(
         "keyhole operator rm {name} && keyhole operator create {name} {} --out {name}.operator",
         options.join(" ")

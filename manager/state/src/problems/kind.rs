@@ -142,19 +142,16 @@ kinds! {
     Rejoined "rejoined" "REJOINED" Note;
     /// Any repository of another issuer can log in as an operator.
     WideLogin "wide_login" "OPEN LOGIN" Note;
-    /// A restore has turned autolock off.
-    KeyFile "key_file" "KEY FILE" Note;
     /// A packaged manager or rotator runs as root.
     NoSandbox "no_sandbox" "NO SANDBOX" Note;
     /// A manager needs manual intervention after a reboot.
     ManualStart "manual_start" "MANUAL START" Note;
     /// No node meets the constraints of a service.
     NoNode "no_node" "NO NODE" Note;
+    /// An upgrade has admitted nodes to a service that they have never run.
+    SpareNodes "spare_nodes" "SPARE NODES" Note;
     /// Some secrets are not used by any service.
     Unused "not_used" "NOT USED" Note;
-    /// The join token for managers was shown long ago. This is only a note, because scripts may
-    /// need the token.
-    OldToken "old_token" "OLD TOKEN" Note;
     /// The cluster has yet to move to the newest level.
     Upgrade "upgrade" "UPGRADE" Note;
     /// The caller may not see everything.

@@ -176,12 +176,10 @@ impl Collector<'_> {
     pub(super) fn check_namesakes(&mut self) {
         let visible = self.visible;
         let mut by_name: BTreeMap<String, Vec<&Node>> = BTreeMap::new();
-        for node in visible
-            .state
-            .nodes()
-            .values()
-            .filter(|node| self.is_connected(node) || node.is_name_withheld)
-        {
+        for node in visible.state.nodes().values().filter(|node| {
+            self.is_connected(node)
+                || (node.is_name_withheld && node.remove_after_seconds.is_none())
+        }) {
             by_name.entry(node.hostname.to_ascii_lowercase()).or_default().push(node);
         }
         by_name.retain(|_, nodes| nodes.len() > 1 || nodes[0].is_name_withheld);
@@ -209,20 +207,14 @@ impl Collector<'_> {
         }
     }
 
-    fn withheld_name_problem(&self, Node { id, hostname, .. }: &Node) -> Problem {
-        let remedy = match self.visible.state.namesakes(hostname).find(|other| other.id != *id) {
-            Some(other) => format!(
-                "if it replaces that node, stop the old one and run \
-                 'keyhole node replace {} {id}'; otherwise remove it",
-                other.id
-            ),
-            None => "that node has expired, so remove this one and join it again".to_owned(),
-        };
+    fn withheld_name_problem(&self, node: &Node) -> Problem {
+        let advice = self.visible.state.takeover_advice(node);
         let text = format!(
-            "a machine has joined under the name of a connected node, and meets no host name \
-             constraint; {remedy}; the newcomer is"
+            "the machine {} has joined under the name of another node, and meets no host name \
+             constraint; unless you know it, remove it; {}",
+            node.id, advice.lead
         );
-        Problem::new(ProblemKind::SameName, hostname, text, format!("keyhole node inspect {id}"))
+        Problem::new(ProblemKind::SameName, &node.hostname, text, advice.command)
     }
 
     /// After a power cut, a node's old connection lingers and keeps it out. But that one answers no poll.

@@ -3,13 +3,18 @@
 use std::cmp::Reverse;
 use std::collections::{BTreeMap, BTreeSet};
 
-use keyhole_domain::{ServiceId, Timestamp, rollback_command};
+use keyhole_domain::{ServiceId, Timestamp, rollback_command, shell_quote};
 
-use super::{Collector, MINUTE_NANOS, Problem, ProblemKind, RefusedStart, Symptom, short_duration};
-use crate::{LookupIntent, Mismatch, Task, TaskAdmission};
+use super::{
+    Collector, DAY_NANOS, MINUTE_NANOS, Problem, ProblemKind, RefusedStart, Symptom, short_duration,
+};
+use crate::placement::list_of;
+use crate::{LookupIntent, Mismatch, Service, Task, TaskAdmission};
 
 /// The kubelet retries a waiting pod every two minutes, which keeps its problem listed.
 const REFUSAL_AGE_NANOS: u64 = 10 * MINUTE_NANOS;
+/// A node that has never run a service may be its standby, so the note about it ends by itself.
+const PLACEMENT_NOTE_AGE_NANOS: u64 = 30 * DAY_NANOS;
 /// Checking a service scans all nodes, so only the most recently changed services are checked.
 const MAX_COMPARED_SERVICES: usize = 100;
 
@@ -96,11 +101,17 @@ impl Collector<'_> {
             let hostname = self.hostname(task.node);
             let task_label =
                 task.pod.as_ref().map_or_else(|| "a task".to_owned(), |pod| format!("pod {pod}"));
-            let text = format!(
+            let mut text = format!(
                 "{task_label} on {hostname} could not start {} ago: {reason}",
                 short_duration(self.age_nanos(at))
             );
-            let command = format!("keyhole service ps {}", service.name);
+            let mut command = format!("keyhole service ps {}", service.name);
+            if let Some(node) = state.nodes().get(&task.node)
+                && let Some(advice) = state.admission_advice(service, node)
+            {
+                text += &format!("; {}", advice.lead);
+                command = advice.command;
+            }
             self.add(Problem {
                 at,
                 hostname,
@@ -129,6 +140,45 @@ impl Collector<'_> {
         }
     }
 
+    /// Lists the services to which an upgrade has given more nodes than they have used.
+    pub(super) fn check_inherited_placements(&mut self) {
+        let visible = self.visible;
+        let mut services: Vec<_> = visible.services().collect();
+        services.retain(|service| {
+            service
+                .placed_by_raise_at
+                .is_some_and(|at| self.age_nanos(at) < PLACEMENT_NOTE_AGE_NANOS)
+        });
+        for service in services.into_iter().take(MAX_COMPARED_SERVICES) {
+            let Service { name, spec, .. } = service;
+            let nodes = visible.state.nodes_meeting(&spec.constraints).into_iter();
+            let (used, unused): (Vec<_>, Vec<_>) =
+                nodes.partition(|node| node.served.contains(&service.id));
+            let (text, options) = match service.inherited_constraint() {
+                None => (
+                    "since the upgrade, it has --any-node, so every unlabelled node may read its secrets".to_owned(),
+                    "--constraint-add node.labels.KEY==VALUE".to_owned(),
+                ),
+                Some(_) if unused.is_empty() || (used.is_empty() && unused.len() == 1) => continue,
+                Some(inherited) => {
+                    let names = Vec::from_iter(unused.iter().map(|node| node.hostname.as_str()));
+                    let narrower = list_of(&used, &[]).map_or("node.hostname==NAME".to_owned(), |list| list.to_string());
+                    (
+                        format!("the upgrade has admitted nodes that have never run it: {:.300}", names.join(", ")),
+                        format!(
+                            "--constraint-rm {} --constraint-add {}",
+                            shell_quote(&inherited.to_string()),
+                            shell_quote(&narrower)
+                        ),
+                    )
+                }
+            };
+            let text = format!("{text}; unless they are needed for a failover, narrow it with");
+            let command = format!("keyhole service update {options} {name}");
+            self.add(Problem::new(ProblemKind::SpareNodes, name.as_str(), text, command));
+        }
+    }
+
     pub(super) fn check_constraints(&mut self) {
         let visible = self.visible;
         let mut idle: Vec<_> = visible.services().collect();
@@ -137,6 +187,12 @@ impl Collector<'_> {
         });
         idle.sort_by_key(|service| Reverse(service.index));
         for service in idle.into_iter().take(MAX_COMPARED_SERVICES) {
+            if !service.spec.is_placed() && visible.state.requires_placements() {
+                let text = "it does not say where it runs, so no node gets its secrets";
+                let command = format!("keyhole service update --node-add NODE {}", service.name);
+                self.add(Problem::new(ProblemKind::NoNode, service.name.as_str(), text, command));
+                continue;
+            }
             let constraints = &service.spec.constraints;
             let obstacle = match visible.state.unmet_constraint(constraints) {
                 Some(constraint) => Some(format!("no node meets its constraint {constraint}")),

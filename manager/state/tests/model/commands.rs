@@ -116,13 +116,13 @@ pub(crate) fn command() -> impl Strategy<Value = Command> {
         3 => (0..3u8, grants(), constraints()).prop_map(move |(n, grants, constraints)| {
             Command::CreateService {
                 id: service(n), name: name(n).parse().unwrap(),
-                spec: ServiceRequest { labels: Labels::default(), grants, constraints, pods: Vec::new(), update: Default::default() },
+                spec: ServiceRequest { any_node: false, labels: Labels::default(), grants, constraints, pods: Vec::new(), update: Default::default() },
             }
         }),
         3 => (0..3u8, 1..60u64, grants(), constraints()).prop_map(|(n, expected, grants, constraints)| {
             Command::UpdateService {
                 id: service(n), expected, running: RunningTasks::default(),
-                spec: ServiceRequest { labels: Labels::default(), grants, constraints, pods: Vec::new(), update: Default::default() },
+                spec: ServiceRequest { any_node: false, labels: Labels::default(), grants, constraints, pods: Vec::new(), update: Default::default() },
             }
         }),
         1 => (0..3u8).prop_map(|n| Command::RollbackService { id: service(n) }),
@@ -145,7 +145,7 @@ pub(crate) fn command() -> impl Strategy<Value = Command> {
                 availability: Some([Availability::Active, Availability::Pause, Availability::Drain][a as usize]),
             },
         }),
-        1 => (0..NODES).prop_map(|n| Command::RemoveNode { id: node(n), is_forced: false }),
+        1 => (0..NODES).prop_map(|n| Command::RemoveNode { id: node(n), is_forced: false, successor: None }),
         1 => (1..6u64).prop_map(|id| Command::AddMember {
             member: Member {
                 id, node: node(200 + id as u8), hostname: format!("m{id}"), address: format!("m{id}:1"), seal_key: [0; 32],

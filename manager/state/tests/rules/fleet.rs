@@ -55,7 +55,7 @@ fn only_an_operators_choice_of_one_node_releases_a_name() {
     let join = |n| {
         Command::JoinNode(NewNode { is_name_withheld: true, ..NewNode::new(node(n), "WEB".into()) })
     };
-    let remove = |n| Command::RemoveNode { id: node(n), is_forced: false };
+    let remove = |n| Command::RemoveNode { id: node(n), is_forced: false, successor: None };
     for command in [join(2), Command::ExpireNode { id: node(1) }, join(3), remove(1)] {
         cluster.run(command).unwrap();
         assert!(!may_serve(&cluster, 2, 2));
@@ -104,7 +104,7 @@ fn only_an_operators_removal_is_final_and_suspicious() {
     let mut cluster = group();
     cluster.run(Command::ExpireNode { id: node(1) }).unwrap();
     assert_eq!(cluster.secret(1).on_removed_node, None);
-    cluster.run(Command::RemoveNode { id: node(1), is_forced: true }).unwrap();
+    cluster.run(Command::RemoveNode { id: node(1), is_forced: true, successor: None }).unwrap();
     assert_eq!(cluster.secret(1).on_removed_node, Some(Version::FIRST));
     assert!(cluster.run(Command::ReturnNode { node: node(1) }).is_err());
 }

@@ -8,6 +8,7 @@ mod levels;
 mod managers;
 mod migration;
 mod naming;
+mod placement;
 mod pods;
 mod retained;
 mod revocations;
@@ -115,6 +116,7 @@ impl Cluster {
             id: ServiceId::from_entropy(id(n)),
             name: format!("service{n}").parse().unwrap(),
             spec: ServiceRequest {
+                any_node: false,
                 labels: Labels::default(),
                 grants,
                 constraints: constraints.iter().map(|text| text.parse().unwrap()).collect(),
@@ -133,6 +135,7 @@ impl Cluster {
             id,
             expected,
             spec: ServiceRequest {
+                any_node: false,
                 labels,
                 grants,
                 constraints: vec![],
@@ -316,6 +319,7 @@ fn constraints_have_a_limit_in_number_and_in_bytes() {
         id,
         expected: cluster.state.services()[&id].index,
         spec: ServiceRequest {
+            any_node: false,
             labels: Labels::default(),
             grants: vec![],
             constraints: parse_all(&numbered),
@@ -380,6 +384,7 @@ fn stale_label_and_spec_updates_are_refused() {
         id: service,
         expected,
         spec: ServiceRequest {
+            any_node: false,
             labels: labels(zone),
             grants: vec![],
             constraints: vec![],
@@ -423,7 +428,8 @@ fn a_removed_node_gets_nothing() {
     cluster.create_service(1, vec![grant(1, "a", None)], &[]).unwrap();
     cluster.claim(1, 1, 1).unwrap();
     let node = NodeId::from_entropy(id(1));
-    let applied = cluster.run(Command::RemoveNode { id: node, is_forced: false }).unwrap();
+    let applied =
+        cluster.run(Command::RemoveNode { id: node, is_forced: false, successor: None }).unwrap();
     assert!(applied.nodes.contains(&node));
     assert!(cluster.state.assignment(node).tasks.is_empty());
     assert!(matches!(cluster.claim(2, 1, 1), Err(Rejection::NotAMember { .. })));

@@ -525,7 +525,7 @@ fn a_manager_may_forward_only_commands_allowed_to_the_caller() {
         (Actor::Node(other), sync(other)),
         (Actor::Node(node), remove()),
         (joiner(), Command::RemoveMember { id: 1, voters: [1].into() }),
-        (joiner(), Command::RemoveNode { id: node, is_forced: false }),
+        (joiner(), Command::RemoveNode { id: node, is_forced: false, successor: None }),
         (Actor::Manager(1), address(1)),
         (Actor::Manager(2), address(1)),
         (Actor::Manager(2), head(1)),

@@ -24,6 +24,7 @@ fn join(cluster: &mut Cluster, n: u8, hostname: &str) -> Result<CommandEffects, 
 
 fn spec(pods: &[&str]) -> ServiceRequest {
     ServiceRequest {
+        any_node: false,
         labels: Labels::default(),
         grants: vec![grant(1, "db", None)],
         constraints: vec![],

@@ -38,6 +38,7 @@ fn update(
         expected,
         running,
         spec: ServiceRequest {
+            any_node: false,
             labels,
             grants,
             constraints: vec![],
@@ -81,7 +82,13 @@ fn a_running_task_keeps_its_grants_and_their_secrets_until_it_ends() {
     assert!(matches!(cluster.remove(0), Err(Rejection::InUse { .. })));
     end_task(&mut cluster, 1, 1).unwrap();
     cluster.remove(0).unwrap();
-    cluster.run(Command::RemoveNode { id: NodeId::from_entropy(id(2)), is_forced: false }).unwrap();
+    cluster
+        .run(Command::RemoveNode {
+            id: NodeId::from_entropy(id(2)),
+            is_forced: false,
+            successor: None,
+        })
+        .unwrap();
     assert_eq!(service(&cluster).retained, []);
 }
 

@@ -43,13 +43,14 @@ oneof!(Command as envelope::Command,
         RenewOperator { id, not_after, ca_number, keeps_former_ca }
         NoteOlderCopy { id, copy }
         ReplaceOperator { id, operator }
+        SetOperatorEnd { id, ends_at }
         RemoveOperator { id }
         NoteNodeShutdown { node, announced }
         ExpireNode { id }
         ReturnNode { node }
         ForgetExpiredNodes {}
         ShowGroupToken { terms, lifetime_seconds }
-        RemoveNode { id, is_forced }
+        RemoveNode { id, is_forced, successor }
         AddMember { member, keys }
         RemoveMember { id, voters }
         Reseal { items }

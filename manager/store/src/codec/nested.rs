@@ -37,8 +37,8 @@ record!(Mismatch as v1::MismatchRecord, "mismatch." {
 record!(Pod as v1::PodRecord, "pod." { namespace, name, uid, account });
 record!(SealedKey as v1::SealedKey, "key." { seals });
 record!(SealedValue as v1::SealedValue, "value." { epoch, salt, ciphertext, expires_at });
-record!(ServiceRequest as v1::ServiceSpecRecord, "spec." { labels, grants, constraints, pods, update });
-record!(ServiceSpec as v1::ServiceSpecRecord, "spec." { labels, grants, constraints, pods, update });
+record!(ServiceRequest as v1::ServiceSpecRecord, "spec." { labels, grants, constraints, pods, any_node, update });
+record!(ServiceSpec as v1::ServiceSpecRecord, "spec." { labels, grants, constraints, pods, any_node, update });
 record!(TokenRecord as v1::TokenRecord, "token." { hash, salt, epoch });
 record!(ValueKey as v1::InputRecord, "input." { secret, version });
 record!(UnlockSeal as v1::UnlockSeal, "keys.unlock." { number, seal });
@@ -109,6 +109,7 @@ impl WireForm<v1::OperatorRow> for Operator {
             login: self.login.to_wire(),
             renewed_for_ca: self.renewed_for_ca,
             older_copy: self.older_copy.to_wire(),
+            ends_at: self.ends_at.to_wire(),
         }
     }
 
@@ -128,6 +129,7 @@ impl WireForm<v1::OperatorRow> for Operator {
             login: WireForm::from_wire(row.login, "operator.login")?,
             renewed_for_ca: row.renewed_for_ca,
             older_copy: WireForm::from_wire(row.older_copy, "operator.older_copy")?,
+            ends_at: WireForm::from_wire(row.ends_at, "operator.ends_at")?,
         })
     }
 }

@@ -117,7 +117,7 @@ record!(Origin as v1::OriginRecord, "origin." { item, index, taken });
 record!(StoreItem as v1::StoreItem, "item." { section, store, address, name, stamp });
 record!(Service as v1::ServiceRow, "service." {
     id, name, created_at, updated_at, index, spec, previous, retained, window_requests, fallback,
-    has_inherited_pause
+    has_inherited_pause, placed_by_raise_at
 });
 record!(Task as v1::TaskRow, "task." {
     id, service, node, cgroup, pod, claimed_at, claimed_index, waits_for_node, end

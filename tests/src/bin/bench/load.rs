@@ -94,7 +94,7 @@ impl Fleet {
             Self { runtime, managers: Cluster::start_many(3), crowd: Crowd::default(), nodes };
         let first = &fleet.managers[0];
         first.create_secrets(["pw", "leaked"].map(str::to_owned), &VALUE);
-        first.ok(["service", "create", "web", "--secret", "pw"]);
+        first.ok(["service", "create", "--any-node", "web", "--secret", "pw"]);
         let login = first.ok(["operator", "create", "bench", "--role", "admin", "--out", "-"]);
         fleet.run_remotely(&["context", "create", "bench", "--from", "-"], &login);
         fleet

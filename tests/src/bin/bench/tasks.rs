@@ -33,7 +33,7 @@ pub(crate) fn measure() -> Vec<Figure> {
     let count = count.unwrap_or(TASKS);
     let cluster = Cluster::start();
     cluster.ok_with(["secret", "create", "pw", "-"], b"value");
-    cluster.ok(["service", "create", "web", "--secret", "pw"]);
+    cluster.ok(["service", "create", "--any-node", "web", "--secret", "pw"]);
     let mut node = cluster.node();
     let tasks: Vec<Task> = (0..count).map(|number| Task::start(&node, number)).collect();
     let runtime = Runtime::new().expect("a runtime");
@@ -160,7 +160,7 @@ async fn burst(control: &Control) -> usize {
 fn in_directories() -> f64 {
     let cluster = Cluster::start();
     cluster.ok_with(["secret", "create", "pw", "-"], b"value");
-    cluster.ok(["service", "create", "web", "--secret", "pw"]);
+    cluster.ok(["service", "create", "--any-node", "web", "--secret", "pw"]);
     let node = cluster.node();
     let file = node.path("pw").display().to_string();
     let script = "cat \"$1\" && exec sleep infinity";

@@ -69,7 +69,9 @@ fn hostname(node: usize) -> String {
 
 /// The part of a service file with a service's grant. `more` are further fields of the grant.
 fn section((service, secret): (&str, &str), more: &str) -> String {
-    format!("[services.{service}]\nsecrets = ['source={secret},target=pw{more}']\n")
+    format!(
+        "[services.{service}]\nany-node = true\nsecrets = ['source={secret},target=pw{more}']\n"
+    )
 }
 
 /// Runs a command until it has an answer. The managers may be electing a leader, also after a mere delay.
@@ -155,7 +157,7 @@ impl Run {
         let (service, _) = SERVICES[changed];
         let how = ["revoke", "constrain", "remove", "pin"][self.rng.below(4)];
         let text = match how {
-            "revoke" => format!("[services.{service}]\nsecrets = []\n"),
+            "revoke" => format!("[services.{service}]\nany-node = true\nsecrets = []\n"),
             "constrain" => {
                 section(SERVICES[changed], "")
                     + &format!("constraints = ['node.hostname!={}']\n", hostname(node))

@@ -128,6 +128,7 @@ fn history() -> Vec<Command> {
             id: service,
             name: name(),
             spec: ServiceRequest {
+                any_node: false,
                 labels: labels(),
                 grants: grants(secret),
                 constraints,
@@ -140,6 +141,7 @@ fn history() -> Vec<Command> {
             expected: 10,
             running: RunningTasks::default(),
             spec: ServiceRequest {
+                any_node: false,
                 labels: labels(),
                 grants: grants(secret),
                 constraints: vec![],
@@ -172,7 +174,7 @@ fn history() -> Vec<Command> {
             address: Some((1, "b:2".into())),
         }),
         Command::RemoveService { id: service },
-        Command::RemoveNode { id: node, is_forced: false },
+        Command::RemoveNode { id: node, is_forced: false, successor: None },
         Command::AddMember { member: second, keys: keys.clone() },
         Command::DemoteMember { id: 2, voters: [].into() },
         Command::PromoteMember { id: 2, keys: keys.clone() },
@@ -242,6 +244,7 @@ fn history() -> Vec<Command> {
             login: None,
             renewed_for_ca: None,
             older_copy: None,
+            ends_at: None,
         })),
         Command::RenewOperator {
             id: operator,
@@ -297,6 +300,7 @@ fn history() -> Vec<Command> {
             id: client,
             name: "client".parse().unwrap(),
             spec: ServiceRequest {
+                any_node: false,
                 labels: Labels::default(),
                 grants: grants(secret).into_iter().map(each_use).collect(),
                 constraints: vec![],
@@ -311,6 +315,7 @@ fn history() -> Vec<Command> {
         expected,
         running,
         spec: ServiceRequest {
+            any_node: false,
             labels: Labels::default(),
             grants: vec![],
             constraints: vec!["node.hostname in alpha,beta".parse().unwrap()],
@@ -373,13 +378,14 @@ fn history() -> Vec<Command> {
             login: None,
             renewed_for_ca: None,
             older_copy: None,
+            ends_at: None,
         })),
     ]);
     commands.extend(external_store(commands.len() as u64));
     commands.extend(canary_rotation());
     commands.push(Command::RaiseLevel { level: 3, members: [3].into() });
     commands.extend(revocation());
-    commands.push(Command::RemoveNode { id: node, is_forced: true });
+    commands.push(Command::RemoveNode { id: node, is_forced: true, successor: None });
     commands.extend(rollout::commands(commands.len() as u64));
     commands.push(Command::RaiseLevel { level: 4, members: [3].into() });
     commands.extend(services::node_cache());
@@ -587,6 +593,7 @@ fn canary_rotation() -> Vec<Command> {
         window: keyhole_domain::Window::OFF,
     };
     let spec = ServiceRequest {
+        any_node: false,
         labels: Labels::new([("keyhole.on-rotate".into(), "restart".into())].into()).unwrap(),
         grants: vec![grant],
         constraints: vec!["node.hostname==delta".parse().unwrap()],
@@ -646,6 +653,7 @@ fn pod_on_its_machine() -> [Command; 4] {
         account: "web".into(),
     };
     let spec = ServiceRequest {
+        any_node: false,
         labels: Labels::default(),
         grants: vec![],
         constraints: vec![],
@@ -757,7 +765,9 @@ fn every_command_and_every_row_round_trips() {
 /// The bytes of each command of [`history`]. After each command come the rows that the state then
 /// has. Each record has the cluster level at which it was written, and the name of its message.
 fn encoded_records() -> Vec<(u32, &'static str, Vec<u8>)> {
-    [history(), services::inherited_pause()].into_iter().flat_map(encode_history).collect()
+    let mut newest = services::level_7();
+    newest.extend(operators::fixed_end());
+    [history(), newest].into_iter().flat_map(encode_history).collect()
 }
 
 fn encode_history(commands: Vec<Command>) -> Vec<(u32, &'static str, Vec<u8>)> {

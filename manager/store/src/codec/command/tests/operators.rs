@@ -4,6 +4,12 @@ use keyhole_domain::{LoginSubject, NodeId, Timestamp};
 use keyhole_state::login::{LoginRule, LoginSettings, RequiredClaim};
 use keyhole_state::{Command, CredentialCopy, Operator, Role, Scope};
 
+/// The first of [`commands`], and the end of that operator's access.
+pub(super) fn fixed_end() -> [Command; 2] {
+    let id = NodeId::from_entropy([47; 16]);
+    [commands().remove(0), Command::SetOperatorEnd { id, ends_at: Some(Timestamp(u64::MAX)) }]
+}
+
 pub(super) fn commands() -> Vec<Command> {
     let id = NodeId::from_entropy([46; 16]);
     let copy = Some(CredentialCopy { not_after: 8, ca_number: 1, seen_at: Timestamp(7) });
@@ -30,6 +36,7 @@ pub(super) fn commands() -> Vec<Command> {
         login: Some(LoginRule { settings, claims }),
         renewed_for_ca: None,
         older_copy: None,
+        ends_at: None,
     };
     vec![
         Command::CreateOperator(team.into()),

@@ -150,6 +150,7 @@ pub(super) fn commands(index: u64) -> Vec<Command> {
             login: None,
             renewed_for_ca: None,
             older_copy: None,
+            ends_at: None,
         })),
     ]
 }

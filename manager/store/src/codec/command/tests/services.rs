@@ -40,15 +40,24 @@ pub(super) fn window() -> [Command; 2] {
     ]
 }
 
-/// A history of its own, because only a raise from below level 5 stores this.
-pub(super) fn inherited_pause() -> Vec<Command> {
+/// A history of its own, because only a raise from below level 5 stores the pause.
+pub(super) fn level_7() -> Vec<Command> {
     let labels = Labels::new([(OnRotate::LABEL.into(), "restart".into())].into()).unwrap();
     let spec = ServiceRequest { labels, ..Default::default() };
     let id = ServiceId::from_entropy([1; 16]);
+    let [old, new] = [2, 3].map(|n| NodeId::from_entropy([n; 16]));
     vec![
         Command::Init(Box::new(keyhole_state::fixture::init_cluster())),
         Command::RaiseLevel { level: 4, members: [1].into() },
         Command::CreateService { id, name: "paced".parse().unwrap(), spec },
+        Command::JoinNode(NewNode::new(old, "twin".into())),
         Command::RaiseLevel { level: 7, members: [1].into() },
+        Command::CreateService {
+            id: ServiceId::from_entropy([4; 16]),
+            name: "agent".parse().unwrap(),
+            spec: ServiceRequest { any_node: true, ..Default::default() },
+        },
+        Command::JoinNode(NewNode::new(new, "twin".into())),
+        Command::RemoveNode { id: old, is_forced: false, successor: Some(new) },
     ]
 }
