@@ -19,6 +19,7 @@ mod login_subject;
 pub mod manager_file;
 mod mode;
 mod name;
+mod newline;
 mod on_rotate;
 pub mod passphrase;
 mod pod;
@@ -49,7 +50,7 @@ pub use level::{NEWEST_LEVEL, PREVIOUS_LEVEL, PREVIOUS_RELEASE};
 pub use limits::{
     CERTIFICATE_GRACE_PERIOD, DEFAULT_QUOTA_BYTES, KEPT_VERSIONS, MAX_CONSTRAINT_BYTES,
     MAX_CONSTRAINTS, MAX_GRANTS, MAX_LABEL_BYTES, MAX_LABELS, MAX_PROBLEM_BYTES, MAX_REQUEST_BYTES,
-    MAX_SECRET_BYTES, ValueLenError, check_value_len,
+    MAX_SECRET_BYTES, RESTORE_PERIOD, ValueLenError, check_value_len,
 };
 pub use login_subject::LoginSubject;
 pub use mode::{FileMode, ModeError};
@@ -58,6 +59,7 @@ pub use name::{
     OperatorName, PROJECT_LABEL, SERVICE_FILE_LABEL, SWARM_LABEL, SecretName, ServiceName,
     redact_secret_name,
 };
+pub use newline::has_stray_newline;
 pub use on_rotate::{OnRotate, OnRotateError, SignalName};
 pub use pod::{KUBERNETES_NAME, Pod, PodPattern, PodPatternError};
 pub use read_pattern::{HoldKind, LAUNCHER_PROGRAM, ReadPattern, ReadPatternError};

@@ -7,6 +7,8 @@ pub const MAX_REQUEST_BYTES: usize = 8 << 20;
 /// How many of the newest versions of a secret are kept. An older version is kept only while it is
 /// current, or while a service has pinned it with `version=N`.
 pub const KEPT_VERSIONS: usize = 10;
+/// How long a removed secret can be restored.
+pub const RESTORE_PERIOD: std::time::Duration = std::time::Duration::from_hours(7 * 24);
 /// Largest total size of all values in a cluster, in bytes, unless an operator sets another quota.
 pub const DEFAULT_QUOTA_BYTES: u64 = 1 << 30;
 /// Largest number of labels on one object.

@@ -130,6 +130,11 @@ impl Timestamp {
     }
 
     #[must_use]
+    pub fn saturating_add(self, time: Duration) -> Self {
+        Self(self.0.saturating_add(time.as_nanos().try_into().unwrap_or(u64::MAX)))
+    }
+
+    #[must_use]
     pub fn saturating_sub(self, time: Duration) -> Self {
         Self(self.0.saturating_sub(time.as_nanos().try_into().unwrap_or(u64::MAX)))
     }

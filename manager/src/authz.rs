@@ -193,6 +193,7 @@ pub mod act {
             RollbackSecret "secret.rollback",
             UpdateSecret "secret.update",
             RemoveSecret "secret.rm",
+            RestoreSecret "secret.restore",
             ListSecrets "secret.ls",
             InspectSecret "secret.inspect",
             SecretStatus "secret.status",

@@ -4,6 +4,7 @@ pub(crate) mod audit_head;
 pub(crate) mod certificate;
 pub(crate) mod kubernetes;
 pub(crate) mod kubernetes_problems;
+pub(crate) mod lapses;
 pub(crate) mod level;
 pub(crate) mod next_start;
 pub(crate) mod node_expiry;

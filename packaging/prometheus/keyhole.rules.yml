@@ -237,7 +237,7 @@ groups:
             kind!~"same_name|stale_token|open_login|late_open|refused|rollout|ended|operator_expired|manager_away",
             kind!~"node_away|not_known|rotation|trial|sync|store|shred|quota|backup|still_in_use|root_ca|ends_soon",
             kind!~"no_login|sync_note|node_leaving|rejoined|wide_login|no_sandbox|manual_start|no_node",
-            kind!~"not_used|spare_nodes|upgrade|not_shown",
+            kind!~"not_used|spare_nodes|split_pair|upgrade|not_shown",
           } > 0 unless keyhole_problems == keyhole_problems_in_progress
       - alert: KeyholeOtherCriticalProblem
         expr: max by (job, kind) (keyhole:unknown_problems and keyhole_problem_severity == 2)

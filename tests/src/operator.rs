@@ -108,8 +108,7 @@ impl Operator {
                 value: Some(self.seal("rotate", name, value)),
             })
             .collect();
-        let request =
-            v1::RotateSecretsRequest { items, expires_at: 0, force: false, ..Default::default() };
+        let request = v1::RotateSecretsRequest { items, expires_at: 0, ..Default::default() };
         let changed = self.api.clone().rotate_secrets(request).await?.into_inner();
         Ok(changed.secrets.into_iter().map(acked).collect())
     }

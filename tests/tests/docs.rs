@@ -233,6 +233,7 @@ pages! {
     reference_containers: "docs/reference/containers.md",
     reference_installation: "docs/reference/installation.md",
     reference_keys: "docs/reference/keys.md",
+    reference_mistakes: "docs/reference/mistakes.md",
     reference_rotation: "docs/reference/rotation.md",
     reference_rotator: "docs/reference/rotator.md",
     reference_settings: "docs/reference/settings.md",

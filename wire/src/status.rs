@@ -31,8 +31,8 @@ pub fn truncate_status(status: Status) -> Status {
 
 const QUESTION_KEY: &str = "keyhole-question";
 
-/// The answer to a request with `ask`: nothing was changed, because `doubt` suggests a mistake. The
-/// caller may repeat the request without `ask`.
+/// Says that nothing was changed, because `doubt` suggests a mistake. The caller may repeat the
+/// request with `force`.
 #[must_use]
 pub fn question(doubt: String) -> Status {
     let mut status = Status::failed_precondition(truncate_message(doubt));

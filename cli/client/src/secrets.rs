@@ -135,9 +135,10 @@ pub async fn apply<V: Borrow<SecretBytes>>(
 /// As [`apply`], for a request that has its sealed items.
 pub async fn apply_sealed(
     manager: &mut ManagerClient,
-    request: v1::ApplySecretsRequest,
+    mut request: v1::ApplySecretsRequest,
 ) -> Result<Vec<AppliedSecret>, Failure> {
     let to_failure = refusal_for(&request.items);
+    request.consent.get_or_insert_default();
     let applied = manager.api.apply_secrets(request).await;
     Ok(applied
         .map_err(to_failure)?
@@ -203,8 +204,13 @@ pub fn refusal_for(items: &[SealedItem]) -> impl Fn(Status) -> Failure + use<> {
 
 /// Removes a secret, also if previous specs of services have it. These services can no longer be
 /// rolled back, and the result has their names.
-pub async fn remove(manager: &mut ManagerClient, secret: &str) -> Result<v1::Removed, Failure> {
-    let request = v1::RemoveSecretRequest { secret: secret.to_owned(), forget_previous: true };
+pub async fn remove(
+    manager: &mut ManagerClient,
+    secret: &str,
+    purge: bool,
+) -> Result<v1::Removed, Failure> {
+    let request =
+        v1::RemoveSecretRequest { secret: secret.to_owned(), forget_previous: true, purge };
     Ok(manager.api.remove_secret(request).await?.into_inner())
 }
 

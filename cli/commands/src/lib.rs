@@ -5,6 +5,7 @@
 
 mod audit;
 pub mod cluster;
+mod consent;
 mod context;
 pub mod decoders;
 mod expiry;

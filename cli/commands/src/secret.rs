@@ -12,6 +12,7 @@ pub(crate) mod readers;
 pub(crate) mod remedy;
 mod remove;
 mod renew;
+mod restore;
 mod rotate;
 mod show;
 pub(crate) mod status;
@@ -107,9 +108,18 @@ pub enum SecretCommand {
         visible_alias = "remove",
         after_help = "Examples:\n  \
         keyhole secret rm old_password old_key\n  \
-        keyhole secret rm $(keyhole secret ls -q -f label=env=test)"
+        keyhole secret rm $(keyhole secret ls -q -f label=env=test)\n  \
+        keyhole secret rm --purge leaked_key"
     )]
     Rm(remove::SecretRmArgs),
+    /// Bring back secrets that were removed in the last 7 days
+    #[command(after_help = "Examples:\n  \
+        keyhole secret ls -f removed=true\n  \
+        keyhole secret restore db_password\n  \
+        keyhole secret restore --name db_password.old db_password\n\n\
+        A secret returns with its versions and labels, but without grants. Only an admin, or \
+        whoever removed it, may restore it.")]
+    Restore(restore::SecretRestoreArgs),
     /// List the versions of a secret
     #[command(after_help = keyhole_terminal::help::list("Examples:\n  \
         keyhole secret history db_password\n  \
@@ -142,6 +152,9 @@ pub struct SecretCreateArgs {
     value: ValueOptions,
     #[command(flatten)]
     expiry: values::ExpiryOption,
+    /// Accept a value that is marked as leaked for a removed secret of this name
+    #[arg(long)]
+    allow_leaked: bool,
     /// Name of the secret
     name: String,
     /// File with the value, or - for standard input
@@ -188,9 +201,13 @@ impl SecretCommand {
                 remedy::if_not_found(failure, "to list versions: keyhole secret history SECRET")
             }),
             Self::Update(update) => update.run(global, console).await,
+            Self::Ls(options) if restore::is_selected(&options.filters)? => {
+                restore::list(&options, global, console).await
+            }
             Self::Ls(options) => show::list(&options, global, console).await,
             Self::Inspect(inspect) => inspect.run(global, console).await,
             Self::Rm(rm) => rm.run(global, console).await,
+            Self::Restore(restore) => restore.run(global, console).await,
             Self::Access(access) => access.run(global, console).await,
             Self::History(history) => history.run(global, console).await,
             Self::Status(status) => status.run(global, console).await,
@@ -229,12 +246,12 @@ impl SecretCreateArgs {
             labels,
             expires_at,
             allow_empty: self.value.allow_empty,
-            ask: false,
+            consent: None,
         };
         drop(value);
-        let force = false;
-        let created = send_confirmed(console, force, async |ask| {
-            let request = v1::CreateSecretRequest { ask, ..request.clone() };
+        let consent = v1::Consent { allow_leaked: self.allow_leaked, ..Default::default() };
+        let created = send_confirmed(console, consent, async |consent| {
+            let request = v1::CreateSecretRequest { consent, ..request.clone() };
             manager.api.create_secret(request).await.map_err(failure_about(name.as_str()))
         })
         .await;

@@ -155,11 +155,16 @@ impl ServiceRmArgs {
             manager.api.remove_service(request).await.map_err(suggest_services)
         };
         // The first request asks about all services. Only a "no" spares the others.
-        let send_first = async |ask| match send(&self.services[0], ask).await {
-            Err(failure) if failure.question().is_some() => Err(failure),
-            outcome => Ok(Some(outcome)),
-        };
-        let mut first = send_confirmed(console, self.force, send_first).await?;
+        let asks = |consent: v1::Consent| consent.is_interactive && !consent.force;
+        let send_first =
+            async |consent: Option<_>| match send(&self.services[0], consent.is_some_and(asks))
+                .await
+            {
+                Err(failure) if failure.question().is_some() => Err(failure),
+                outcome => Ok(Some(outcome)),
+            };
+        let consent = v1::Consent { force: self.force, ..Default::default() };
+        let mut first = send_confirmed(console, consent, send_first).await?;
         let remove = async |console: &mut Console, name: &str| {
             let removed = match first.take() {
                 Some(outcome) => outcome?.into_inner(),

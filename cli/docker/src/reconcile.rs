@@ -128,7 +128,7 @@ impl<'a> Reconciler<'a> {
             match self.execute_all(Some(&request.owner), steps, values).await {
                 Ok(()) => return Ok(ServicesSnapshot(before.collect())),
                 Err(failure) if is_conflict(&failure) && attempt < MAX_ATTEMPTS => attempt += 1,
-                Err(failure) => return Err(failure),
+                Err(failure) => return Err(add_remedy(failure)),
             }
         }
     }
@@ -192,7 +192,7 @@ impl<'a> Reconciler<'a> {
 
     /// Removes a secret as Docker would: a service that Docker has removed or updated does not hold it.
     pub(crate) async fn remove_secret(&mut self, secret: &str) -> Result<(), Failure> {
-        let mut result = remove(&mut self.manager, secret).await;
+        let mut result = remove(&mut self.manager, secret, false).await;
         let error_code = result.as_ref().err().and_then(Failure::grpc_code);
         // A template may already have been removed with its input.
         if self.session.removes_stack && error_code == Some(Code::NotFound) {
@@ -201,7 +201,7 @@ impl<'a> Reconciler<'a> {
         if error_code == Some(Code::FailedPrecondition) {
             self.session.cleanups.finished().await;
             self.release_secret(secret).await?;
-            result = remove(&mut self.manager, secret).await;
+            result = remove(&mut self.manager, secret, false).await;
         }
         if let Some(warning) = lost_rollback_warning(&result?) {
             self.session.warn(&warning);
@@ -339,6 +339,7 @@ impl<'a> Reconciler<'a> {
         values: &SecretValues,
     ) -> Result<(), Failure> {
         let api = &mut self.manager.api;
+        let consent = Some(v1::Consent::default());
         match step {
             PlanStep::Warn(text) => self.session.warn(&text),
             PlanStep::Note(text) => self.session.note(&text),
@@ -371,10 +372,10 @@ impl<'a> Reconciler<'a> {
             }
             PlanStep::ApplyValues(secrets) => self.apply_values(secrets, values).await?,
             PlanStep::CreateService(request) => {
-                api.create_service(request).await?;
+                api.create_service(v1::CreateServiceRequest { consent, ..request }).await?;
             }
             PlanStep::UpdateService(request) => {
-                api.update_service(request).await?;
+                api.update_service(v1::UpdateServiceRequest { consent, ..request }).await?;
             }
             PlanStep::RemoveService { id } => {
                 let request = v1::RemoveServiceRequest { object: id, ..Default::default() };
@@ -390,7 +391,8 @@ impl<'a> Reconciler<'a> {
         secret: &v1::SecretInfo,
         value: &SecretBytes,
     ) -> Result<bool, Failure> {
-        let request = v1::ApplySecretsRequest { dry_run: true, ..self.apply_request() };
+        let consent = Some(v1::Consent { force: true, allow_leaked: true, ..Default::default() });
+        let request = v1::ApplySecretsRequest { dry_run: true, consent, ..self.apply_request() };
         let item = (secret.id.clone(), value);
         let applied = apply(&mut self.manager, [Ok(item)], request).await?;
         Ok(applied.iter().any(|result| result.change == secrets::SecretChange::Rotated))
@@ -404,11 +406,12 @@ impl<'a> Reconciler<'a> {
         if ImportedVersions::is_valid_origin(machine) { machine } else { SHARED_ORIGIN }
     }
 
-    /// Returns a request to apply values, without its items. Docker delivers each file as it is,
-    /// so `force` makes a key that does not match its certificate only a warning.
+    /// Returns a request to apply values, without its items. Docker sends a stack's secrets one by one.
     fn apply_request(&self) -> v1::ApplySecretsRequest {
         let origin = self.origin().to_owned();
-        v1::ApplySecretsRequest { origin, force: true, allow_empty: true, ..Default::default() }
+        let is_piecewise = origin == SHARED_ORIGIN;
+        let consent = Some(v1::Consent { is_piecewise, ..Default::default() });
+        v1::ApplySecretsRequest { origin, consent, allow_empty: true, ..Default::default() }
     }
 
     /// Creates a secret, and records that its first version came from its file.
@@ -430,9 +433,11 @@ impl<'a> Reconciler<'a> {
             labels,
             value,
             allow_empty: true,
+            consent: Some(v1::Consent::default()),
             ..Default::default()
         };
-        Ok(self.manager.api.create_secret(request).await.map_err(failure_about(name))?.into_inner())
+        let created = self.manager.api.create_secret(request).await.map_err(failure_about(name));
+        Ok(created.map_err(add_remedy)?.into_inner())
     }
 
     async fn write_template(
@@ -544,6 +549,16 @@ fn required_value<'v>(values: &'v SecretValues, name: &str) -> Result<&'v Secret
     values.get(name).ok_or_else(|| {
         Failure::new(format!("secret {name} was removed during this command: repeat the command"))
     })
+}
+
+/// Says how to go ahead with a refused value, because Docker's commands have no options for that.
+pub(crate) fn add_remedy(failure: Failure) -> Failure {
+    let failure = match failure.question() {
+        Some(_) => failure.unconfirmed("add --force"),
+        None if failure.cause().ends_with("--allow-leaked") => failure,
+        None => return failure,
+    };
+    Failure::declined(format!("{failure} to 'keyhole secret apply NAME FILE', and run that first"))
 }
 
 fn is_conflict(failure: &Failure) -> bool {

@@ -209,8 +209,10 @@ async fn replace(
     value: Option<SecretBytes>,
 ) -> Result<(), Failure> {
     if let Some(value) = value {
-        let request = v1::ApplySecretsRequest { force: true, ..Default::default() };
-        apply(manager, [Ok((old.name.clone(), value))], request).await?;
+        let consent = Some(v1::Consent { is_piecewise: true, ..Default::default() });
+        let request = v1::ApplySecretsRequest { consent, ..Default::default() };
+        let applied = apply(manager, [Ok((old.name.clone(), value))], request).await;
+        applied.map_err(crate::reconcile::add_remedy)?;
     }
     if old.labels != labels {
         let label_rm = old.labels.into_keys().filter(|key| !labels.contains_key(key)).collect();

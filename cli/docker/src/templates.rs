@@ -87,7 +87,9 @@ impl SwarmTemplate {
             input_names,
             ..Default::default()
         };
-        let applied = apply(&mut reconciler.manager, [Ok((self.name, self.text))], request).await?;
+        let applied = apply(&mut reconciler.manager, [Ok((self.name, self.text))], request)
+            .await
+            .map_err(crate::reconcile::add_remedy)?;
         for result in &applied {
             reconciler.report(result);
         }

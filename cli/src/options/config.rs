@@ -608,8 +608,8 @@ mod tests {
                  are quiet, rotate, expiry, label, remove-after",
             ),
             (
-                "[secret.rm]\nforce = true",
-                "o.toml, line 2: \"force\" in [secret.rm] is not an option or command; nothing can be set here",
+                "[manager.promote]\nforce = true",
+                "o.toml, line 2: \"force\" in [manager.promote] is not an option or command; nothing can be set here",
             ),
             (
                 "config = '/x'",

@@ -312,6 +312,14 @@ impl Operator for FakeManager {
         Ok(Response::new(SecretsApplied { items: applied }))
     }
 
+    async fn restore_secret(&self, _: Request<RestoreSecretRequest>) -> RpcResult<SecretChanged> {
+        Err(Status::unimplemented(""))
+    }
+
+    async fn list_removed_secrets(&self, _: Request<ListRequest>) -> RpcResult<RemovedSecretList> {
+        Err(Status::unimplemented(""))
+    }
+
     async fn rollback_secrets(
         &self,
         _: Request<RollbackSecretsRequest>,
@@ -342,7 +350,7 @@ impl Operator for FakeManager {
 
     /// The previous specs of two services have the secret `old`.
     async fn remove_secret(&self, request: Request<RemoveSecretRequest>) -> RpcResult<Removed> {
-        let RemoveSecretRequest { secret: name, forget_previous } = request.into_inner();
+        let RemoveSecretRequest { secret: name, forget_previous, .. } = request.into_inner();
         if name == "db10" {
             return Err(Status::failed_precondition(
                 "secret 'db10' is in use by the following service(s): web; remove it from them first",

@@ -37,6 +37,8 @@ enum Kind {
     Usage,
     /// The command was refused or did not work.
     Failed,
+    /// The command looks like a mistake, and has changed nothing.
+    Declined,
     /// The manager or the node refused the request with this status.
     Status(Code),
     /// All errors were already printed.
@@ -60,6 +62,11 @@ impl Failure {
     /// A request was refused, or something did not work.
     pub fn new(message: impl fmt::Display) -> Self {
         Self::with_kind(Kind::Failed, message)
+    }
+
+    /// The command looks like a mistake, and nobody has confirmed it. The exit code is always 1.
+    pub fn declined(message: impl fmt::Display) -> Self {
+        Self::with_kind(Kind::Declined, message)
     }
 
     /// At least one of several operations failed, and each error was already printed.
@@ -110,6 +117,14 @@ impl Failure {
         self.is_question.then_some(&self.message)
     }
 
+    /// Turns a question that nobody can answer into a refusal. `remedy` says how to go ahead.
+    pub fn unconfirmed(mut self, remedy: &str) -> Self {
+        if std::mem::take(&mut self.is_question) {
+            self.message += &format!(". Nothing was changed; if you mean it, {remedy}");
+        }
+        self
+    }
+
     /// The name of the object that the failure is about.
     pub fn name(&self) -> Option<&str> {
         self.name.as_deref()
@@ -158,6 +173,7 @@ impl Failure {
     /// 127, and all other codes come from the command.
     pub fn wrapper_exit_code(&self) -> u8 {
         match self.kind {
+            Kind::Declined => 1,
             Kind::CannotExecute => 126,
             Kind::CommandNotFound => 127,
             Kind::Exited(code) => code,

@@ -8,6 +8,7 @@
 
 use std::io;
 
+use keyhole_proto::v1::Consent;
 use keyhole_secmem::SecretBytes;
 use rustix::process::{Signal, kill_current_process_group};
 use rustix::termios::{
@@ -34,18 +35,22 @@ pub fn confirm(console: &mut Console, loss: &str) -> Result<(), Failure> {
     }
 }
 
-/// Sends a request for a change. `send` gets the request's field `ask`. If the manager answers with
-/// a question, and the operator confirms, the request is sent again.
+/// Sends a request for a change. If the manager answers with a question, a person can confirm it, and
+/// the request is sent again. For a script, the answer is no.
 pub async fn send_confirmed<T>(
     console: &mut Console,
-    force: bool,
-    mut send: impl AsyncFnMut(bool) -> Result<T, Failure>,
+    consent: Consent,
+    mut send: impl AsyncFnMut(Option<Consent>) -> Result<T, Failure>,
 ) -> Result<T, Failure> {
-    let outcome = send(!force && console.is_interactive()).await;
-    let Some(doubt) = outcome.as_ref().err().and_then(Failure::question) else { return outcome };
+    let consent = Consent { is_interactive: console.is_interactive(), ..consent };
+    let failure = match send(Some(consent)).await {
+        Err(failure) if consent.is_interactive => failure,
+        outcome => return outcome.map_err(|failure| failure.unconfirmed("add --force")),
+    };
+    let Some(doubt) = failure.question() else { return Err(failure) };
     let (first, rest) = doubt.split_at(doubt.ceil_char_boundary(1));
     confirm(console, &format!("{}{rest}.", first.to_uppercase()))?;
-    send(false).await
+    send(Some(Consent { force: true, ..consent })).await
 }
 
 /// The key that ends an answer.

@@ -9,6 +9,7 @@ use std::os::fd::{AsFd, BorrowedFd};
 use std::path::Path;
 
 use clap::Args;
+use keyhole_domain::has_stray_newline;
 use keyhole_domain::{MAX_SECRET_BYTES, NOT_UTF8, SecretName, ValueLenError};
 use keyhole_secmem::{ReadError, SecretBytes, harden};
 use rustix::fs::{FileType, fstat, stat};
@@ -41,12 +42,19 @@ pub struct ValueOptions {
     pub generate: bool,
     #[arg(skip)]
     is_template: bool,
+    #[arg(skip)]
+    is_rotation: bool,
 }
 
 impl ValueOptions {
     /// The same options for templates, which usually should end with a newline.
     pub fn for_templates(self) -> Self {
         Self { is_template: true, ..self }
+    }
+
+    /// The same options for a value that replaces another, with which the manager compares its end.
+    pub fn for_rotation(self) -> Self {
+        Self { is_rotation: true, ..self }
     }
 
     /// Reads the value of the secret `name` from `source`, a file or `-`.
@@ -80,6 +88,8 @@ impl ValueOptions {
                  CR as part of each value; save it with LF line endings unless the program \
                  expects CRLF"
             ));
+        } else if self.is_rotation {
+            return self.reject_empty(name, value);
         } else if !self.is_template && has_stray_newline(value.as_slice()) && is_pipe(source) {
             console.warn(&format!(
                 "the value of {name} ends with a newline, which becomes part of the secret; to \
@@ -158,16 +168,6 @@ pub fn read_value(fd: BorrowedFd<'_>) -> Result<SecretBytes, ReadError> {
 
 fn empty_value() -> String {
     format!("{}; if it is meant to be empty, add --allow-empty", ValueLenError::Empty)
-}
-
-/// Whether the value is one line of text and a newline, as `echo` prints it. JSON objects and arrays
-/// do not count, because their parsers ignore the newline.
-fn has_stray_newline(value: &[u8]) -> bool {
-    let Some(line) = value.strip_suffix(b"\n") else { return false };
-    let line = line.trim_suffix(b"\r");
-    // Parsing would copy parts of the value out of locked memory.
-    let looks_like_json = matches!(line.trim_ascii(), [b'{', .., b'}'] | [b'[', .., b']']);
-    !looks_like_json && str::from_utf8(line).is_ok_and(|text| !text.contains(char::is_control))
 }
 
 /// Whether `source`, a path or `-`, is a pipe. Some shells and SSH servers use sockets as pipes.

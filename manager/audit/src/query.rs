@@ -69,6 +69,9 @@ pub struct QueryFilter {
     pub secret: Option<String>,
     /// Selects one secret if the name has been reused.
     pub secret_id: Option<String>,
+    /// The id of the secret that is called `secret` now, which may have been restored under that name.
+    /// [`Query::new`] sets it.
+    pub present_secret_id: Option<String>,
     /// The name of a service.
     pub service: Option<String>,
     /// A node's host name, id or id prefix.
@@ -118,7 +121,8 @@ impl QueryFilter {
     /// Whether the filter admits this secret. Legacy lines have no ids, so they match by name
     /// alone.
     fn matches_secret(&self, name: &str, id: &str) -> bool {
-        self.secret.as_ref().is_none_or(|wanted| wanted == name || wanted == id)
+        let is_present = self.present_secret_id.as_deref() == Some(id);
+        self.secret.as_ref().is_none_or(|wanted| wanted == name || wanted == id || is_present)
             && self.secret_id.as_ref().is_none_or(|wanted| wanted == id || id.is_empty())
     }
 
@@ -173,8 +177,15 @@ impl Query {
             Ok(operator) => Some(operator.id),
             Err(_) => state.find_node(actor, LookupIntent::Change).ok().map(|node| node.id),
         });
+        let name = filter
+            .secret
+            .as_ref()
+            .and_then(|name| name.parse().ok())
+            .filter(|name| scope.has_secret(name));
+        let present_secret_id =
+            name.and_then(|name| state.secret_id(&name)).map(|id| id.to_string());
         Self {
-            filter,
+            filter: QueryFilter { present_secret_id, ..filter },
             scope,
             actor_id: actor_id.map(|id| id.to_string()),
             person: Person::default(),

@@ -65,9 +65,15 @@ impl EventDraft {
         let named = objects::named_secrets(state, command)
             .into_iter()
             .chain(changes.secrets.iter().copied());
+        let archived = match command {
+            Command::PurgeSecret { id, name } | Command::RestoreSecret { id, name, .. } => {
+                Some(SecretRef::named(*id, name))
+            }
+            _ => None,
+        };
         Some(Self {
             event,
-            secrets: named.filter_map(|id| SecretRef::lookup(state, id)).collect(),
+            secrets: named.filter_map(|id| SecretRef::lookup(state, id)).chain(archived).collect(),
             changes,
             deliveries: Deliveries::before(state, command),
             canaries: state

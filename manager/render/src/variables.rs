@@ -2,12 +2,23 @@
 //!
 //! Invariant: the result has no value, and no key that may be a token.
 
+use serde_json::value::RawValue;
+
 use crate::functions::{fields, is_variable_name};
 
 /// A longer part of a name may be random, as in an object from API keys to their users.
 const MAX_WORD_LEN: usize = 15;
 const MAX_NAME_LEN: usize = 80;
 const MAX_LISTED: usize = 100;
+
+/// Whether both are objects, and a field has become an empty text.
+pub fn empties_field(before: &[u8], after: &[u8]) -> bool {
+    let (Some(before), Some(after)) = (fields(before), fields(after)) else { return false };
+    let is_empty = |json: &RawValue| json.get() == r#""""#;
+    after
+        .iter()
+        .any(|(name, new)| is_empty(new) && before.get(name).is_some_and(|old| !is_empty(old)))
+}
 
 /// Lists the variables that only `before` has.
 pub fn describe_lost(before: &[u8], after: &[u8]) -> Option<String> {

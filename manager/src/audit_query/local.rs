@@ -126,6 +126,7 @@ fn filter_in(request: &v1::AuditQuestion) -> QueryFilter {
         until: (request.until != 0).then_some(request.until),
         secret: non_empty(&request.secret),
         secret_id: non_empty(&request.secret_id),
+        present_secret_id: None,
         service: non_empty(&request.service),
         node: non_empty(&request.node),
         actor: non_empty(&request.actor),

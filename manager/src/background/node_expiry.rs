@@ -12,14 +12,12 @@ use tokio::time::sleep;
 use tonic::Status;
 
 use crate::authz::{Authorized, AuthorizedCaller, OwnWork};
-use crate::clock;
 use crate::manager::Manager;
 use crate::peer_reports::ClusterSessions;
 
 /// A poll asks all managers for their nodes. It comes ten times per `--remove-after`, within these limits.
 const MIN_INTERVAL: Duration = Duration::from_secs(1);
 const MAX_INTERVAL: Duration = Duration::from_secs(10);
-const LAPSE_INTERVAL: Duration = Duration::from_secs(3600);
 
 pub(crate) async fn expire_nodes(manager: Arc<Manager>, by: Authorized<OwnWork>) {
     let mut times = OfflineTimes::default();
@@ -51,18 +49,6 @@ pub(crate) async fn expire_nodes(manager: Arc<Manager>, by: Authorized<OwnWork>)
 fn poll_interval(state: &State) -> Option<Duration> {
     let shortest = state.nodes().values().filter_map(|node| node.remove_after_seconds).min()?;
     Some((Duration::from_secs(shortest.into()) / 10).clamp(MIN_INTERVAL, MAX_INTERVAL))
-}
-
-pub(crate) async fn forget_lapsed_nodes(manager: Arc<Manager>, by: Authorized<OwnWork>) {
-    loop {
-        sleep(LAPSE_INTERVAL).await;
-        if manager.own_replica(&by).status().is_leader
-            && manager.view(&by, |state| state.lapsed_nodes(clock::now()).next().is_some())
-            && let Err(reason) = manager.propose_if_due(&by, Command::ForgetExpiredNodes).await
-        {
-            tracing::warn!(why = reason, "cannot drop the records of expired nodes");
-        }
-    }
 }
 
 pub(crate) async fn return_if_expired(

@@ -169,6 +169,10 @@ pub(crate) fn encode_row_key(key: &RowKey) -> Vec<u8> {
         RowKey::Template(id) => format!("template/{id}"),
         RowKey::Rollout(id) => format!("rollout/{id}"),
         RowKey::ExpiredNode(id) => format!("expired-node/{id}"),
+        RowKey::RemovedSecret(id) => format!("removed-secret/{id}"),
+        RowKey::ArchivedVersion(key) => {
+            format!("archived-version/{}/{}", key.secret, key.version.get())
+        }
     }
     .into_bytes()
 }

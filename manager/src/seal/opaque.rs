@@ -3,10 +3,12 @@
 //! Invariant: no method returns a part of a template's result, since a writer can put any secret
 //! anywhere in it. Only a [`WrittenValue`] and a [`TemplateText`] reveal names.
 
-use keyhole_domain::{ParsedTemplate, Placeholder, SecretName, TemplateError, Timestamp};
-use keyhole_render::variables::describe_lost;
+use keyhole_domain::{
+    ParsedTemplate, Placeholder, SecretName, TemplateError, Timestamp, has_stray_newline,
+};
+use keyhole_render::variables::{describe_lost, empties_field};
 use keyhole_render::{TemplateRenderError, is_one_terminated_line, render_template};
-use keyhole_secmem::{LockError, SecretBytes};
+use keyhole_secmem::{LockError, SecretBytes, ct_eq};
 use keyhole_state::plan::values::ValueFacts;
 
 use super::certificates::{Certificate, certificates, inspect};
@@ -41,6 +43,31 @@ impl OpaqueValue {
 
     pub(crate) fn is_one_terminated_line(&self) -> bool {
         is_one_terminated_line(&self.0)
+    }
+
+    /// Whether it seems to be a password from `echo`, and `before` has no newline at its end.
+    pub(crate) fn adds_newline_to(&self, before: &Self) -> bool {
+        has_stray_newline(self.0.as_slice())
+            && !before.is_empty()
+            && !before.0.as_slice().ends_with(b"\n")
+    }
+
+    /// Whether it has only white space, as `echo "$UNSET"` prints it, and `before` has more.
+    pub(crate) fn blanks(&self, before: &Self) -> bool {
+        self.trimmed().is_empty() && !before.trimmed().is_empty()
+    }
+
+    pub(crate) fn empties_field_of(&self, before: &Self) -> bool {
+        empties_field(before.0.as_slice(), self.0.as_slice())
+    }
+
+    /// Whether most programs would take both for the same password.
+    pub(crate) fn resembles(&self, other: &Self) -> bool {
+        ct_eq(self.trimmed(), other.trimmed())
+    }
+
+    fn trimmed(&self) -> &[u8] {
+        self.0.as_slice().trim_ascii()
     }
 
     pub(crate) fn joins_pem_blocks(&self) -> bool {

@@ -82,6 +82,7 @@ impl State {
             self.record_authors(&envelope.actor, &effects);
         }
         self.index_changed_secrets(&effects);
+        self.trim_archive(&mut effects);
         Ok(effects)
     }
 
@@ -100,21 +101,26 @@ impl State {
     fn record_authors(&mut self, actor: &Actor, effects: &CommandEffects) {
         for row in &effects.rows {
             let RowKey::Version(id, _) = row else { continue };
+            let author = self.author(actor);
             let newest = self.secrets.get_mut(id).and_then(|secret| secret.versions.newest_mut());
-            let Some(new) = newest.filter(|newest| newest.index == self.index) else { continue };
-            new.author = match actor {
-                Actor::Operator { id, subject } => {
-                    self.operators.get(id).map(|operator| match subject {
-                        Some(subject) => format!("{subject} as {}", operator.name),
-                        None => operator.name.to_string(),
-                    })
-                }
-                Actor::Local { uid, login_uid, .. } => Some(local_author(*uid, *login_uid)),
-                Actor::Node(_) | Actor::Joiner { .. } | Actor::Manager(_) => None,
+            if let Some(new) = newest.filter(|newest| newest.index == self.index) {
+                new.author = author.into();
             }
-            .unwrap_or_default()
-            .into();
         }
+    }
+
+    pub(crate) fn author(&self, actor: &Actor) -> String {
+        match actor {
+            Actor::Operator { id, subject } => {
+                self.operators.get(id).map(|operator| match subject {
+                    Some(subject) => format!("{subject} as {}", operator.name),
+                    None => operator.name.to_string(),
+                })
+            }
+            Actor::Local { uid, login_uid, .. } => Some(local_author(*uid, *login_uid)),
+            Actor::Node(_) | Actor::Joiner { .. } | Actor::Manager(_) => None,
+        }
+        .unwrap_or_default()
     }
 
     fn dispatch(&mut self, index: u64, envelope: &Envelope) -> Result<CommandEffects, Rejection> {
@@ -139,7 +145,12 @@ impl State {
             Command::RollbackSecrets { targets, results, .. } => {
                 self.rollback_secrets(context, targets, results)
             }
-            Command::RemoveSecret { id } => self.remove_secret(*id),
+            Command::RemoveSecret { id } => self.remove_secret(context, &envelope.actor, *id),
+            Command::PurgeSecret { id, name } => self.purge_secret(*id, name),
+            Command::RestoreSecret { id, name, rendered } => {
+                self.restore_secret(context, *id, name, rendered.as_deref())
+            }
+            Command::ForgetRemovedSecrets => Ok(self.forget_removed_secrets(at)),
             Command::CreateService { id, name, spec } => {
                 self.create_service(context, *id, name, spec)
             }

@@ -168,8 +168,14 @@ pub enum Command {
         results: Vec<RenderedResult>,
         mismatches: Vec<Mismatch>,
     },
-    /// Removes a secret. The command is refused while a service uses the secret.
+    /// Moves a secret to the archive. The command is refused while a service uses the secret.
     RemoveSecret { id: SecretId },
+    /// As `RemoveSecret`, but keeps nothing. The secret may be in the archive already.
+    PurgeSecret { id: SecretId, name: SecretName },
+    /// Brings a removed secret back under this name. A template comes with its next result.
+    RestoreSecret { id: SecretId, name: SecretName, rendered: Option<Box<crate::NewTemplate>> },
+    /// Drops the removed secrets that can no longer be restored.
+    ForgetRemovedSecrets,
     /// Creates a service.
     CreateService { id: ServiceId, name: ServiceName, spec: crate::ServiceRequest },
     /// Replaces the whole spec of a service. The command is refused if the service's `index` is no

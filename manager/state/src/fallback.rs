@@ -146,8 +146,12 @@ impl State {
 
     /// Whether `--no-fallback` has marked a version, or one from which it was rendered.
     pub fn contains_leak(&self, value: ValueKey) -> bool {
-        let stored = |part: ValueKey| self.secrets.get(&part.secret)?.versions.get(part.version);
-        self.with_inputs(value).filter_map(stored).any(|stored| stored.is_leaked)
+        self.with_inputs(value).any(|part| self.is_marked(part))
+    }
+
+    /// As [`Self::contains_leak`], without the version's own mark.
+    pub fn has_leaked_input(&self, value: ValueKey) -> bool {
+        self.with_inputs(value).any(|part| part != value && self.is_marked(part))
     }
 
     /// When a version expires, or one from which it was rendered.

@@ -14,6 +14,7 @@ impl State {
         self.verify_name_indexes()?;
         self.verify_expiring_or_synced()?;
         self.verify_versions()?;
+        self.verify_archive()?;
         self.verify_results()?;
         self.verify_canary_versions()?;
         self.verify_fallbacks()?;
@@ -136,8 +137,9 @@ impl State {
             self.stored_values(secret).for_each(|(_, value)| values.add(value));
         }
         let keys = self.cluster.as_ref().map(|cluster| &cluster.keyring);
-        if let Some(lost) =
-            values.by_epoch.keys().find(|epoch| !keys.is_some_and(|keys| keys.contains_key(epoch)))
+        if let Some((lost, _)) = self
+            .value_epochs()
+            .find(|(epoch, _)| !keys.is_some_and(|keys| keys.contains_key(epoch)))
         {
             return Err(format!("values are under key epoch {lost}, which is gone"));
         }

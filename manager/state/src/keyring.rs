@@ -6,7 +6,7 @@
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
-use keyhole_domain::{SecretId, Timestamp, Version};
+use keyhole_domain::{SecretId, Timestamp, ValueKey, Version};
 
 use crate::{
     Outcome, Rejection, RowKey, SealedKey, SealedValue, State, TokenRecord, apply::CommandEffects,
@@ -38,6 +38,14 @@ pub struct ResealItem {
     pub from: u32,
     /// The same value, encrypted with the current key.
     pub value: SealedValue,
+}
+
+impl ResealItem {
+    fn replacing(&self, old: &SealedValue) -> Option<Arc<SealedValue>> {
+        let is_same = old.epoch == self.from && old.size() == self.value.size();
+        // The date may have changed since the value was read.
+        is_same.then(|| Arc::new(SealedValue { expires_at: old.expires_at, ..self.value.clone() }))
+    }
 }
 
 /// The size of all stored values, and how many values are encrypted with each key.
@@ -93,36 +101,41 @@ impl State {
     pub(crate) fn reseal(&mut self, items: &[ResealItem]) -> Result<CommandEffects, Rejection> {
         let current = self.cluster_mut()?.epoch;
         let mut rows = vec![RowKey::Cluster];
-        for item in items {
-            let Some(secret) = self.secrets.get(&item.id) else { continue };
-            let Some((_, old)) =
-                self.stored_values(secret).find(|(version, _)| *version == item.version)
-            else {
-                continue;
-            };
-            let old = Arc::clone(old);
-            if old.epoch != item.from
-                || old.size() != item.value.size()
-                || item.value.epoch != current
+        for item in items.iter().filter(|item| item.value.epoch == current) {
+            rows.extend(self.reseal_kept(item));
+            let key = ValueKey { secret: item.id, version: item.version };
+            if let Some(mut archived) = self.archive.versions.get(&key).cloned()
+                && let Some(value) = item.replacing(&archived.stored.value)
             {
-                continue;
-            }
-            // The date may have changed since the value was read.
-            let value = Arc::new(SealedValue { expires_at: old.expires_at, ..item.value.clone() });
-            self.values.remove(&old);
-            self.values.add(&value);
-            if let Some(stored) = secret.versions.get(item.version).cloned() {
-                self.secret_mut(item.id)?
-                    .versions
-                    .insert(item.version, crate::SecretVersion { value, ..stored });
-                rows.push(RowKey::Version(item.id, item.version));
-            } else if let Some(template) = self.templates.remove(item.id) {
-                self.templates.insert(crate::Template { text: value, ..template });
-                rows.push(RowKey::Template(item.id));
+                archived.stored.value = value;
+                self.archive.insert(archived);
+                rows.push(RowKey::ArchivedVersion(key));
             }
         }
         self.drop_unused_keys();
         Ok(CommandEffects::rows(rows, Outcome::Done))
+    }
+
+    fn reseal_kept(&mut self, item: &ResealItem) -> Option<RowKey> {
+        let secret = self.secrets.get(&item.id)?;
+        let old =
+            self.stored_values(secret).find(|(version, _)| *version == item.version)?.1.clone();
+        let value = item.replacing(&old)?;
+        self.values.remove(&old);
+        self.values.add(&value);
+        if let Some(stored) = self.secrets.get_mut(&item.id)?.versions.get_mut(item.version) {
+            stored.value = value;
+            return Some(RowKey::Version(item.id, item.version));
+        }
+        let template = self.templates.remove(item.id)?;
+        self.templates.insert(crate::Template { text: value, ..template });
+        Some(RowKey::Template(item.id))
+    }
+
+    /// The epochs under which values are stored, each with a number of them. An epoch may come twice.
+    pub(crate) fn value_epochs(&self) -> impl Iterator<Item = (u32, u64)> {
+        let counts = self.values.by_epoch.iter().chain(&self.archive.values.by_epoch);
+        counts.map(|(epoch, count)| (*epoch, *count))
     }
 
     /// All ciphertexts of a secret: its versions and its template's text.
@@ -136,11 +149,12 @@ impl State {
 
     /// The epochs of old keys that no value and no join token needs.
     fn unused_keys(&self) -> impl Iterator<Item = u32> {
-        let values = &self.values.by_epoch;
         self.cluster.iter().flat_map(move |cluster| {
             let tokens = [cluster.worker_token.epoch, cluster.manager_token.epoch];
             cluster.keyring.keys().copied().filter(move |epoch| {
-                *epoch != cluster.epoch && !tokens.contains(epoch) && !values.contains_key(epoch)
+                *epoch != cluster.epoch
+                    && !tokens.contains(epoch)
+                    && self.value_epochs().all(|(used, _)| used != *epoch)
             })
         })
     }
@@ -161,12 +175,7 @@ impl State {
     /// How many stored values are still encrypted with an old key.
     pub fn values_under_old_keys(&self) -> u64 {
         let current = self.cluster.as_ref().map_or(0, |cluster| cluster.epoch);
-        self.values
-            .by_epoch
-            .iter()
-            .filter(|(epoch, _)| **epoch != current)
-            .map(|(_, count)| count)
-            .sum()
+        self.value_epochs().filter(|(epoch, _)| *epoch != current).map(|(_, count)| count).sum()
     }
 
     /// The next values to re-encrypt with the current key, starting at secret `from`. The batch
@@ -183,7 +192,13 @@ impl State {
         let values = secrets.flat_map(|(id, secret)| {
             self.stored_values(secret).map(|(version, value)| (*id, version, value.clone()))
         });
+        let archived = self
+            .archive
+            .versions
+            .iter()
+            .map(|(key, version)| (key.secret, key.version, version.stored.value.clone()));
         values
+            .chain(archived)
             .filter(|(_, _, value)| value.epoch != current)
             .take_while(|(_, _, value)| {
                 let has_budget = bytes > 0;

@@ -43,6 +43,9 @@ fn required_level(command: &Command) -> u32 {
             min_level::OPERATOR_ENDS
         }
         Command::SetOperatorEnd { .. } => min_level::OPERATOR_ENDS,
+        Command::PurgeSecret { .. }
+        | Command::RestoreSecret { .. }
+        | Command::ForgetRemovedSecrets => min_level::ARCHIVE,
         _ => FLOOR,
     }
 }

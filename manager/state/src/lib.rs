@@ -10,6 +10,7 @@
 //! which secrets a node gets. [`plan`] turns the requests of operators into commands.
 
 mod apply;
+mod archive;
 mod assignment;
 mod audit_head;
 mod ca;
@@ -42,6 +43,7 @@ pub mod plan;
 pub mod problems;
 pub mod raise;
 mod rejection;
+mod removal;
 mod resolve;
 mod restore;
 mod result;
@@ -66,6 +68,7 @@ mod versions;
 mod window;
 
 pub use apply::{CommandEffects, Outcome, local_author};
+pub use archive::ArchivedVersion;
 pub use assignment::TaskAdmission;
 pub use audit_head::AuditHead;
 pub use ca::NewCa;
@@ -92,6 +95,7 @@ pub use origin::{ItemSync, NewField, Origin, StoreItem, SyncedSecrets};
 pub use permit::ActionKind;
 pub use placement::AdmissionAdvice;
 pub use rejection::{Rejection, RejectionKind};
+pub use removal::RemovedSecret;
 pub use resolve::LookupIntent;
 pub use restore::Restoration;
 pub use result::{RenderedResult, changed_results};

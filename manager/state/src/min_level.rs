@@ -61,3 +61,5 @@ pub(crate) const OWNED_NAMES: u32 = 7;
 pub(crate) const EXPIRING_TOKENS: u32 = 7;
 /// An operator's access can have a fixed end.
 pub(crate) const OPERATOR_ENDS: u32 = 7;
+/// Removed secrets and pruned marks go to the archive.
+pub(crate) const ARCHIVE: u32 = 7;

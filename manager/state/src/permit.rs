@@ -61,7 +61,7 @@ actions! {
         ClusterStatus ListManagers AuditHeads ListOperators InspectOperator;
     Write:
         CreateSecret RotateSecrets ApplySecrets RollbackSecret UpdateSecret RemoveSecret
-        CreateService UpdateService ApplyServices RollbackService OpenWindow RemoveService;
+        RestoreSecret CreateService UpdateService ApplyServices RollbackService OpenWindow RemoveService;
     Rotate:
         GetSealKey AskRotation RotateAtSource FollowStore;
     Administer:
@@ -112,7 +112,8 @@ pub(crate) fn action_for(command: &Command) -> Option<ActionKind> {
         | Command::EndTrial { .. } => ActionKind::RollbackSecret,
         Command::AskRotation { .. } => ActionKind::AskRotation,
         Command::RotateAtSource { .. } => ActionKind::RotateAtSource,
-        Command::RemoveSecret { .. } => ActionKind::RemoveSecret,
+        Command::RemoveSecret { .. } | Command::PurgeSecret { .. } => ActionKind::RemoveSecret,
+        Command::RestoreSecret { .. } => ActionKind::RestoreSecret,
         Command::CreateService { .. } => ActionKind::CreateService,
         Command::UpdateService { .. } => ActionKind::UpdateService,
         Command::RollbackService { .. } => ActionKind::RollbackService,
@@ -161,6 +162,7 @@ pub(crate) fn action_for(command: &Command) -> Option<ActionKind> {
         | Command::ExpireNode { .. }
         | Command::ReturnNode { .. }
         | Command::ForgetExpiredNodes
+        | Command::ForgetRemovedSecrets
         | Command::WakeRollouts { .. }
         | Command::ConfirmRevocations { .. }
         | Command::NoteNodeCertificate { .. }
@@ -214,6 +216,18 @@ impl State {
         check.operator.check_end(envelope.at)?;
         match &envelope.command {
             Command::CreateSecret { name, .. } => check.secret_name(name),
+            Command::PurgeSecret { id, name } => {
+                check.secret_name(name)?;
+                let secrets = self.removed_secrets().map(|removed| &removed.secret);
+                let mut purged = secrets.filter(|secret| secret.id == *id || secret.name == *name);
+                purged
+                    .try_for_each(|secret| check.removed(secret.id, &self.author(&envelope.actor)))
+            }
+            Command::RestoreSecret { id, name, rendered } => {
+                check.secret_name(name)?;
+                check.removed(*id, &self.author(&envelope.actor))?;
+                rendered.iter().try_for_each(|new| check.template(new))
+            }
             Command::SetSecretLabels { id, .. }
             | Command::SetExpiry { id, .. }
             | Command::RollbackSecret { id, .. }
@@ -350,6 +364,24 @@ impl PermissionCheck<'_> {
             Ok(())
         } else {
             Err(Rejection::NotFound { kind: "secret", name: id.to_string() })
+        }
+    }
+
+    /// Checks that the operator may restore or purge a removed secret.
+    fn removed(&self, id: SecretId, author: &str) -> Result<(), Rejection> {
+        let removed = self
+            .state
+            .removed_secret(id)
+            .filter(|removed| self.operator.scope.has_secret(&removed.secret.name));
+        let removed = removed
+            .ok_or_else(|| Rejection::NotFound { kind: "removed secret", name: id.to_string() })?;
+        if removed.author == author || self.operator.role == Role::Admin {
+            Ok(())
+        } else {
+            Err(Rejection::RemovedByOther {
+                name: removed.secret.name.to_string(),
+                author: removed.author.clone(),
+            })
         }
     }
 

@@ -6,6 +6,7 @@
 
 pub mod apply;
 pub mod canary;
+pub mod doubts;
 pub mod file_loss;
 pub mod grant_edits;
 pub mod join_token;

@@ -72,6 +72,7 @@ pub fn problems(visible: ScopedState<'_>, facts: &ProblemFacts) -> Vec<Problem> 
         collector.check_old_versions();
         collector.check_unknown_versions();
         collector.check_expiries();
+        collector.check_split_pairs();
         collector.check_rotations();
         collector.check_unstarted_rotators();
         collector.check_canary_versions();

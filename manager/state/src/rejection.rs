@@ -156,6 +156,10 @@ pub enum Rejection {
     RoleNotAllowed { name: String, role: Role, limited: bool },
     #[error("{what} is not in the scope of operator {name}")]
     OutOfScope { name: String, what: String },
+    #[error(
+        "only an admin or {author}, who removed it, may restore or purge the removed secret {name}"
+    )]
+    RemovedByOther { name: String, author: String },
     #[error("operators may not do this")]
     NotAnOperatorCommand,
     #[error("the cluster's keys changed while they were sealed for member {id}; try again")]
@@ -400,6 +404,7 @@ impl Rejection {
             | Self::OutlastsCaller { .. }
             | Self::RoleNotAllowed { .. }
             | Self::OutOfScope { .. }
+            | Self::RemovedByOther { .. }
             | Self::NotAnOperatorCommand => RejectionKind::PermissionDenied,
             Self::Quota { .. } | Self::TooManyTasks { .. } => RejectionKind::ResourceExhausted,
         }

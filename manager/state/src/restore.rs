@@ -81,6 +81,14 @@ impl State {
                 return Err(Rejection::Epoch { name: secret.name.to_string(), given });
             }
         }
+        if let Some(old) =
+            self.archive.versions.values().find(|old| old.stored.value.epoch != new.epoch)
+        {
+            return Err(Rejection::Epoch {
+                name: old.name.to_string(),
+                given: old.stored.value.epoch,
+            });
+        }
         let id = new.member.id;
         let cluster = self.cluster_mut()?;
         if id != cluster.next_member {

@@ -178,6 +178,19 @@ impl State {
         &self.rotations
     }
 
+    /// Whether a rotator makes this secret's values.
+    pub fn is_rotated(&self, id: SecretId) -> bool {
+        self.rotations
+            .get(&id)
+            .is_some_and(|rotation| !rotation.is_stopped && !rotation.credentials.is_empty())
+    }
+
+    /// Whether an operator has replaced the rotator's value. Nobody knows whether the source accepts theirs.
+    pub fn lacks_credential(&self, id: SecretId) -> bool {
+        let found = self.rotations.get(&id).zip(self.secrets.get(&id));
+        found.is_some_and(|(rotation, secret)| !rotation.credentials.contains_key(&secret.current))
+    }
+
     pub(crate) fn ask_rotation(
         &mut self,
         ApplyContext { at, index }: ApplyContext,

@@ -1,11 +1,11 @@
 //! A manager's database stores the replicated state as rows. Each command reports the rows that it
 //! changed, so a snapshot in progress re-reads only those.
 
-use keyhole_domain::{NodeId, SecretId, ServiceId, TaskId, Version};
+use keyhole_domain::{NodeId, SecretId, ServiceId, TaskId, ValueKey, Version};
 
 use crate::{
-    Cluster, ExpiredNode, Member, Node, Operator, Rollout, Rotation, Secret, SecretVersion,
-    Service, Task, Template,
+    ArchivedVersion, Cluster, ExpiredNode, Member, Node, Operator, RemovedSecret, Rollout,
+    Rotation, Secret, SecretVersion, Service, Task, Template,
 };
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash)]
@@ -23,6 +23,8 @@ pub enum RowKey {
     Template(SecretId),
     Rollout(ServiceId),
     ExpiredNode(NodeId),
+    RemovedSecret(SecretId),
+    ArchivedVersion(ValueKey),
 }
 
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -43,6 +45,8 @@ pub enum Row {
     Template(Template),
     Rollout(Box<Rollout>),
     ExpiredNode(ExpiredNode),
+    RemovedSecret(Box<RemovedSecret>),
+    ArchivedVersion(Box<ArchivedVersion>),
 }
 
 impl Row {
@@ -61,6 +65,8 @@ impl Row {
             Self::Template(template) => RowKey::Template(template.secret),
             Self::Rollout(rollout) => RowKey::Rollout(rollout.service),
             Self::ExpiredNode(record) => RowKey::ExpiredNode(record.node.id),
+            Self::RemovedSecret(removed) => RowKey::RemovedSecret(removed.secret.id),
+            Self::ArchivedVersion(version) => RowKey::ArchivedVersion(version.key),
         }
     }
 }

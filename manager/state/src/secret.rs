@@ -147,23 +147,16 @@ impl Secret {
 
     /// Drops old versions of the secret and returns them. The newest [`KEPT_VERSIONS`], the current
     /// version, the one before it and all pinned versions stay.
-    fn prune(&mut self, pinned: &BTreeSet<Version>) -> Vec<(Version, Arc<SealedValue>)> {
-        let newest = self.versions.numbers().rev().take(KEPT_VERSIONS).collect::<BTreeSet<_>>();
+    fn prune(&mut self, pinned: &BTreeSet<Version>) -> Vec<(Version, SecretVersion)> {
         let in_use = [Some(self.current), self.previous()];
-        let dropped: Vec<(Version, Arc<SealedValue>)> = self
-            .versions
-            .iter()
-            .filter(|(version, _)| {
-                !in_use.contains(&Some(*version))
-                    && !newest.contains(version)
-                    && !pinned.contains(version)
-            })
-            .map(|(version, stored)| (version, stored.value.clone()))
-            .collect();
-        for (version, _) in &dropped {
-            self.versions.remove(*version);
-        }
+        let old = self.versions.numbers().rev().skip(KEPT_VERSIONS);
+        let dropped = Vec::from_iter(
+            old.filter(|version| !in_use.contains(&Some(*version)) && !pinned.contains(version)),
+        );
         dropped
+            .into_iter()
+            .filter_map(|version| Some((version, self.versions.remove(version)?)))
+            .collect()
     }
 }
 
@@ -179,7 +172,7 @@ impl State {
         if self.secret_names.contains_key(name) {
             return Err(Rejection::Exists { kind: "secret", name: name.to_string() });
         }
-        if self.secrets.contains_key(&id) {
+        if self.secrets.contains_key(&id) || self.archive.versions_of(id).next().is_some() {
             return Err(Rejection::IdTaken { kind: "secret", id: id.to_string() });
         }
         self.check_value(name, value)?;
@@ -485,35 +478,6 @@ impl State {
         Ok(effects)
     }
 
-    pub(crate) fn remove_secret(&mut self, id: SecretId) -> Result<CommandEffects, Rejection> {
-        let name = self.secret(id)?.name.clone();
-        let services = self.services_using(id);
-        if !services.is_empty() {
-            return Err(Rejection::InUse { name: name.to_string(), services });
-        }
-        let mut effects = CommandEffects::rows([], Outcome::Done);
-        self.release_input(&name, id, &mut effects)?;
-        self.erase_secret(id, &mut effects);
-        Ok(effects)
-    }
-
-    pub(crate) fn erase_secret(&mut self, id: SecretId, effects: &mut CommandEffects) {
-        self.cancel_canary(id, effects);
-        let Some(secret) = self.secrets.remove(&id) else { return };
-        effects.rows.insert(RowKey::Secret(id));
-        for (version, stored) in secret.versions.iter() {
-            self.values.remove(&stored.value);
-            effects.rows.insert(RowKey::Version(id, version));
-        }
-        self.secret_names.remove(&secret.name);
-        if self.rotations.remove(&id).is_some() {
-            effects.rows.insert(RowKey::Rotation(id));
-        }
-        if self.remove_template(id).is_some() {
-            effects.rows.insert(RowKey::Template(id));
-        }
-    }
-
     /// Drops the versions of these secrets that are no longer needed.
     pub(crate) fn prune_versions(
         &mut self,
@@ -536,9 +500,10 @@ impl State {
             {
                 pinned.extend(imported.versions());
             }
-            for (version, value) in secret.prune(&pinned) {
-                self.values.remove(&value);
+            for (version, stored) in secret.prune(&pinned) {
+                self.values.remove(&stored.value);
                 effects.rows.insert(RowKey::Version(id, version));
+                self.keep_mark(ValueKey { secret: id, version }, stored, effects);
             }
             if self.forget_credentials(id) {
                 effects.rows.insert(RowKey::Rotation(id));

@@ -7,6 +7,7 @@ use keyhole_domain::{
     NodeId, Revision, SecretId, SecretName, ServiceId, ServiceName, TaskId, Version,
 };
 
+use crate::archive::Archive;
 use crate::assignment::GrantCache;
 use crate::keyring::ValueStats;
 use crate::rollout::VersionSwitches;
@@ -49,6 +50,7 @@ pub struct State {
     /// The total size of all stored values, and the number of values under each value key. The size
     /// is for the quota, and the numbers are for key rotation.
     pub(crate) values: ValueStats,
+    pub(crate) archive: Archive,
     pub(crate) resolved: GrantCache,
 }
 
@@ -190,6 +192,10 @@ impl State {
                 Row::Operator(operator) => {
                     state.operators.insert(operator.id, operator);
                 }
+                Row::RemovedSecret(removed) => {
+                    state.archive.removed.insert(removed.secret.id, *removed);
+                }
+                Row::ArchivedVersion(version) => state.archive.insert(*version),
                 Row::Level(level) => state.level = level,
                 Row::Rotation(rotation) => {
                     state.rotations.insert(rotation.secret, rotation);
@@ -251,6 +257,12 @@ impl State {
             RowKey::Node(id) => self.nodes.get(&id).cloned().map(Row::Node),
             RowKey::ExpiredNode(id) => self.expired_nodes.get(&id).cloned().map(Row::ExpiredNode),
             RowKey::Operator(id) => self.operators.get(&id).cloned().map(Row::Operator),
+            RowKey::RemovedSecret(id) => {
+                self.archive.removed.get(&id).cloned().map(Box::new).map(Row::RemovedSecret)
+            }
+            RowKey::ArchivedVersion(key) => {
+                self.archive.versions.get(&key).cloned().map(Box::new).map(Row::ArchivedVersion)
+            }
             RowKey::Level => (self.level > 0).then_some(Row::Level(self.level)),
             RowKey::Rotation(id) => self.rotations.get(&id).cloned().map(Row::Rotation),
             RowKey::Template(id) => self.templates.get(&id).cloned().map(Row::Template),
@@ -300,6 +312,8 @@ impl State {
             .chain(keys!(self.templates, RowKey::Template))
             .chain(keys!(self.rollouts, RowKey::Rollout))
             .chain(keys!(self.expired_nodes, RowKey::ExpiredNode))
+            .chain(keys!(self.archive.removed, RowKey::RemovedSecret))
+            .chain(keys!(self.archive.versions, RowKey::ArchivedVersion))
             .filter(move |key| Some(*key) > after)
     }
 }

@@ -184,7 +184,9 @@ impl State {
         cluster.rekey = true;
         let epoch = cluster.epoch + 1;
         cluster.store_keys.shred = Some(Shred { at, epoch, stores: None });
-        Ok(CommandEffects::rows([RowKey::Cluster], Outcome::Done))
+        let mut effects = CommandEffects::rows([RowKey::Cluster], Outcome::Done);
+        self.archive.clear(&mut effects);
+        Ok(effects)
     }
 
     /// Checks that there is an unlock key to show. The command changes nothing, but is audited.

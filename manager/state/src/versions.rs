@@ -69,6 +69,15 @@ impl Versions {
     }
 }
 
+impl IntoIterator for Versions {
+    type Item = (Version, SecretVersion);
+    type IntoIter = std::vec::IntoIter<Self::Item>;
+
+    fn into_iter(self) -> Self::IntoIter {
+        self.0.into_iter()
+    }
+}
+
 #[cfg(test)]
 mod tests {
     use std::collections::BTreeMap;

@@ -7,7 +7,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use keyhole_domain::{
-    FileMode, Labels, ReadPattern, SecretId, ServiceId, Timestamp, ValueKey, Version,
+    FileMode, Labels, NEWEST_LEVEL, ReadPattern, SecretId, ServiceId, Timestamp, ValueKey, Version,
 };
 use keyhole_state::*;
 use proptest::prelude::*;
@@ -79,6 +79,8 @@ enum Request {
     Rollback(u8),
     Write(u8, Vec<u8>),
     Remove(u8),
+    Restore(u8),
+    Purge(u8),
     Pin(u8, u64),
     Unpin,
 }
@@ -131,6 +133,32 @@ impl Request {
                 }))
             }
             Self::Remove(n) => Command::RemoveSecret { id: id(*n) },
+            Self::Purge(n) => {
+                Command::PurgeSecret { id: id(*n), name: format!("s{n}").parse().unwrap() }
+            }
+            Self::Restore(n) => {
+                let removed = &state.removed_secret(id(*n))?.secret;
+                let rendered = match state.removed_template(id(*n)) {
+                    None => None,
+                    Some((_, inputs)) => {
+                        let inputs = current(state, &inputs, &[])?;
+                        Some(Box::new(NewTemplate {
+                            name: removed.name.clone(),
+                            labels: Labels::default(),
+                            expected: removed.index,
+                            text: value(vec![1]),
+                            field: None,
+                            result: RotateItem {
+                                id: id(*n),
+                                version: removed.last.next(),
+                                value: rendered(&inputs),
+                            },
+                            inputs,
+                        }))
+                    }
+                };
+                Command::RestoreSecret { id: id(*n), name: removed.name.clone(), rendered }
+            }
             Self::Pin(n, version) => {
                 let target = "a".parse().unwrap();
                 let pinned = Version::new(*version);
@@ -166,7 +194,9 @@ fn request() -> impl Strategy<Value = Request> {
         1 => any().prop_map(|n| Request::Rotate([n].into())),
         3 => any().prop_map(Request::Rollback),
         3 => (INPUTS..INPUTS + 2, prop::collection::vec(0..INPUTS + 1, 0..3)).prop_map(|(n, inputs)| Request::Write(n, inputs)),
-        1 => (0..INPUTS).prop_map(Request::Remove),
+        3 => any().prop_map(Request::Remove),
+        4 => any().prop_map(Request::Restore),
+        1 => any().prop_map(Request::Purge),
         1 => (any(), 1..6u64).prop_map(|(n, version)| Request::Pin(n, version)),
         1 => Just(Request::Unpin),
     ]
@@ -223,7 +253,7 @@ impl Cluster {
 
 proptest! {
     #[test]
-    fn each_result_is_rendered_from_the_current_inputs(requests in prop::collection::vec((request(), 0..3usize), 1..80), level in 2..=3u32) {
+    fn each_result_is_rendered_from_the_current_inputs(requests in prop::collection::vec((request(), 0..3usize), 1..80), level in prop::sample::select(vec![2, 3, NEWEST_LEVEL])) {
         let mut cluster = Cluster::new();
         cluster.run(Command::RaiseLevel { level, members: [1].into() }).unwrap();
         let mut past = vec![cluster.state.clone()];

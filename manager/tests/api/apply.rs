@@ -87,8 +87,7 @@ async fn apply_is_idempotent_and_audits_every_equal_value() {
         to: 2,
         reason: String::new(),
         trial: 0,
-        force: false,
-        ask: false,
+        consent: None,
     };
     operator.rollback_secret(back).await.unwrap();
     assert_eq!(apply(&mut operator, &[("a", b"two")]).await, [("same", 2)]);

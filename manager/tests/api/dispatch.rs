@@ -71,8 +71,7 @@ async fn a_rotation_sends_a_delta_and_a_new_stream_sends_everything() {
         to: 1,
         reason: String::new(),
         trial: 0,
-        force: false,
-        ask: false,
+        consent: None,
     };
     operator.rollback_secret(back).await.unwrap();
     let fourth = stream.next().await.unwrap();
@@ -112,6 +111,7 @@ async fn a_node_that_constraints_do_not_admit_gets_nothing_and_the_task_says_why
     let update = v1::UpdateServiceRequest {
         service: "web".into(),
         constraint_add: vec!["node.labels.zone==eu".into()],
+        consent: Some(v1::Consent { force: true, ..Default::default() }),
         ..Default::default()
     };
     operator.update_service(update).await.unwrap();

@@ -26,8 +26,7 @@ async fn a_secret_lives_through_create_rotate_rollback_and_rm_and_a_restart() {
     let sizes: Vec<u64> = info.versions.iter().map(|version| version.size).collect();
     assert_eq!(sizes, [3, 4]);
     let back = v1::RollbackSecretRequest {
-        force: false,
-        ask: false,
+        consent: None,
         secret: created.id[..12].to_owned(),
         to: 0,
         reason: String::new(),
@@ -74,8 +73,7 @@ async fn every_kind_of_refusal_has_its_code() {
         to: 0,
         reason: String::new(),
         trial: 0,
-        force: false,
-        ask: false,
+        consent: None,
     };
     refused(operator.rollback_secret(back).await, Code::FailedPrecondition, "no version before 1");
     let back = v1::RollbackSecretRequest {
@@ -83,8 +81,7 @@ async fn every_kind_of_refusal_has_its_code() {
         to: 9,
         reason: String::new(),
         trial: 0,
-        force: false,
-        ask: false,
+        consent: None,
     };
     refused(operator.rollback_secret(back).await, Code::NotFound, "no version 9");
     service(&mut operator, "web", &["db"], &[]).await;

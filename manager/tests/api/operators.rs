@@ -26,6 +26,7 @@ const ROLES: [(Role, OperatorRole); 5] = [
 pub(crate) fn request_name(method: &str) -> String {
     let method = match method {
         "rollback_secrets" => "rollback_secret",
+        "list_removed_secrets" => "list_secrets",
         "rollout_status" | "secret_statuses" => "secret_status",
         _ => method,
     };

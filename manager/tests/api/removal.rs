@@ -18,7 +18,8 @@ async fn replace(operator: &mut Operator, service: &str, old: &str, new: &str) {
 }
 
 async fn remove(operator: &mut Operator, secret: &str) -> Result<Vec<String>, Status> {
-    let request = v1::RemoveSecretRequest { secret: secret.to_owned(), forget_previous: true };
+    let request =
+        v1::RemoveSecretRequest { purge: false, secret: secret.to_owned(), forget_previous: true };
     Ok(operator.remove_secret(request).await?.into_inner().services)
 }
 

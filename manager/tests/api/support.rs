@@ -304,7 +304,7 @@ pub(crate) fn service_removal(name: &str) -> v1::RemoveServiceRequest {
 
 /// Removes a secret that no spec of a service has.
 pub(crate) fn remove_request(secret: &str) -> v1::RemoveSecretRequest {
-    v1::RemoveSecretRequest { secret: secret.to_owned(), forget_previous: false }
+    v1::RemoveSecretRequest { purge: false, secret: secret.to_owned(), forget_previous: false }
 }
 
 pub(crate) async fn service(

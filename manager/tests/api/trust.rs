@@ -45,6 +45,8 @@ pub(crate) async fn every_operator_rpc(
         apply_secrets ApplySecretsRequest,
         rollback_secret RollbackSecretRequest,
         rollback_secrets RollbackSecretsRequest,
+        restore_secret RestoreSecretRequest,
+        list_removed_secrets ListRequest,
         rollout_status RolloutStatusRequest,
         update_secret UpdateSecretRequest,
         remove_secret RemoveSecretRequest,
@@ -203,7 +205,7 @@ async fn all_callers(manager: &TestManager) -> Vec<(&'static str, CallerKind, Li
         successor: None,
         node: "gone".into(),
         force: true,
-        ask: false,
+        consent: None,
     })
     .await
     .unwrap();
@@ -578,8 +580,12 @@ async fn a_removed_node_is_shut_out_at_once() {
     let idle = channel(&manager, &node.live).await;
     let mut stream = node.open(&manager, &[]).await;
     stream.next().await.unwrap();
-    let remove =
-        |force| v1::RemoveNodeRequest { successor: None, node: "alpha".into(), force, ask: false };
+    let remove = |force| v1::RemoveNodeRequest {
+        successor: None,
+        node: "alpha".into(),
+        force,
+        consent: None,
+    };
     refused(operator.remove_node(remove(false)).await, Code::FailedPrecondition, "connected");
     operator.remove_node(remove(true)).await.unwrap();
     refused(stream.next().await, Code::PermissionDenied, "removed");

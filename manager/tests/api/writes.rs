@@ -71,7 +71,7 @@ impl<'a> Cell<'a> {
         way: Way,
         [before, value]: [&str; 2],
         surroundings: Surroundings,
-        ask: bool,
+        force: bool,
     ) -> Result<v1::SecretChanged, Status> {
         let name = self.name.clone();
         match way {
@@ -87,7 +87,7 @@ impl<'a> Cell<'a> {
             }
         }
         self.surround(surroundings).await;
-        self.write(way, value, ask).await
+        self.write(way, value, force).await
     }
 
     async fn items(
@@ -149,29 +149,33 @@ impl<'a> Cell<'a> {
         &mut self,
         way: Way,
         value: &str,
-        ask: bool,
+        force: bool,
     ) -> Result<v1::SecretChanged, Status> {
         let name = self.name.clone();
+        let consent = Some(v1::Consent { force, ..Default::default() });
         match way {
             Way::Create => {
                 let value = self.items(InputPurpose::Create, &name, value).await.remove(0).value;
-                let request = v1::CreateSecretRequest { name, value, ask, ..Default::default() };
+                let request =
+                    v1::CreateSecretRequest { name, value, consent, ..Default::default() };
                 Ok(self.operator.create_secret(request).await?.into_inner())
             }
             Way::Rotate => {
                 let items = self.items(InputPurpose::Rotate, &name, value).await;
-                let request = v1::RotateSecretsRequest { items, ask, ..Default::default() };
+                let request = v1::RotateSecretsRequest { items, consent, ..Default::default() };
                 Ok(self.operator.rotate_secrets(request).await?.into_inner().secrets.remove(0))
             }
             Way::Apply | Way::DryApply => {
                 let items = self.items(InputPurpose::Apply, &name, value).await;
                 let dry_run = way == Way::DryApply;
-                let request = v1::ApplySecretsRequest { items, dry_run, ask, ..Default::default() };
+                let request =
+                    v1::ApplySecretsRequest { items, dry_run, consent, ..Default::default() };
                 let mut applied = self.operator.apply_secrets(request).await?.into_inner();
                 Ok(applied.items.remove(0).secret.unwrap())
             }
             Way::Rollback => {
-                let request = v1::RollbackSecretRequest { secret: name, ask, ..Default::default() };
+                let request =
+                    v1::RollbackSecretRequest { secret: name, consent, ..Default::default() };
                 Ok(self.operator.rollback_secret(request).await?.into_inner())
             }
             Way::Rotator => self.deliver(value).await,
@@ -203,8 +207,14 @@ impl<'a> Cell<'a> {
             stamp: seen.to_string(),
         };
         let fields = self.items(InputPurpose::Apply, &self.name.clone(), value).await;
-        let write =
-            follow_store_request::Write { item: Some(item), seen, adopt: false, fields, dry_run };
+        let write = follow_store_request::Write {
+            empty_fields: Vec::new(),
+            item: Some(item),
+            seen,
+            adopt: false,
+            fields,
+            dry_run,
+        };
         let all = follow_store_request::WriteAll { items: vec![write] };
         let reply = self.operator.follow_store(request(follow_store_request::Step::WriteAll(all)));
         let mut reply = reply.await?.into_inner();
@@ -240,11 +250,18 @@ async fn each_check_applies_to_each_way_of_writing() {
 
     // One letter for each of `WAYS`: Warns, Refuses, asks a Question, or does not apply.
     let table = [
-        (["old", &expired], Nothing, false, "expired on 2020-01-01", "WWWWWWWW"),
-        (["old", &expired], Nothing, true, "expired on 2020-01-01", "QQQWQWWW"),
-        (["old", damaged], Nothing, true, "expiry date cannot be read", "WWWWWWWW"),
-        ([&good, &mismatched], Service, false, "no longer match", "-RRRRWWW"),
-        ([&good, &encrypted], Nothing, true, "cannot check that", "-WWWWWWW"),
+        (["old", &expired], Nothing, false, "expired on 2020-01-01", "WQQQQQRR"),
+        (["old", &expired], Nothing, true, "expired on 2020-01-01", "WWWWW---"),
+        ([&pair(2019)[0], &expired], Nothing, false, "expired on 2020-01-01", "-WWW-WWW"),
+        (["old", damaged], Nothing, false, "expiry date cannot be read", "WWWWWWWW"),
+        ([&good, &mismatched], Service, false, "do not match", "-QQQQWWW"),
+        ([&good, &mismatched], Service, true, "do not match", "-WWWW---"),
+        ([&good, "password"], Service, false, "has no certificate", "-QQQQ---"),
+        ([&good, &encrypted], Nothing, false, "cannot check that", "-WWWWWWW"),
+        (["old", "new\n"], Nothing, false, "--trim-newline", "-QQQ----"),
+        (["old", "new\n"], IdleProject, false, "no running container", "----WWWW"),
+        (["old", "{}\n"], IdleProject, false, "no running container", "-WWW----"),
+        (["old\n", "new\n"], IdleProject, false, "no running container", "-WWW----"),
         (["old", ""], Nothing, false, "empty", "RRRR-RRR"),
         ([ann, "{}"], Template, false, "template cell", "-RRRRRRR"),
         ([ann, bob], Canary, false, "cancels the canary", "-WWWWWWW"),
@@ -252,11 +269,11 @@ async fn each_check_applies_to_each_way_of_writing() {
     ];
     let manager = TestManager::init().await;
     let mut number = 0;
-    for (values, surroundings, ask, text, expected) in table {
+    for (values, surroundings, force, text, expected) in table {
         for (way, expected) in WAYS.into_iter().zip(expected.chars()).filter(|(_, c)| *c != '-') {
             number += 1;
             let mut cell = Cell::new(&manager, number).await;
-            let outcome = cell.run(way, values, surroundings, ask).await;
+            let outcome = cell.run(way, values, surroundings, force).await;
             let (letter, said) = match &outcome {
                 Ok(changed) => ('W', changed.warnings.clone()),
                 Err(status) if is_question(status) => ('Q', vec![status.message().to_owned()]),
@@ -278,7 +295,11 @@ async fn each_check_applies_to_each_way_of_writing() {
     let request = v1::ListProblemsRequest::default();
     let problems = manager.operator().await.list_problems(request).await.unwrap().into_inner();
     let mismatches = problems.problems.iter().filter(|problem| problem.heading == "MISMATCH");
-    assert_eq!(mismatches.count(), 2, "the rotator's and the sync's: {problems:?}");
+    assert_eq!(
+        mismatches.count(),
+        5,
+        "the rotator's, the sync's and three forced ones: {problems:?}"
+    );
 }
 
 #[tokio::test(flavor = "multi_thread")]
@@ -290,7 +311,7 @@ async fn the_expiry_date_is_in_the_command_that_writes_the_value() {
     for (number, way) in (1..).zip(ways) {
         let mut cell = Cell::new(&manager, number).await;
         let changed =
-            cell.run(way, ["old", &certificate], Surroundings::Nothing, true).await.unwrap();
+            cell.run(way, ["old", &certificate], Surroundings::Nothing, false).await.unwrap();
         assert_eq!(
             (changed.expires_at, &changed.warnings[..]),
             (YEAR_2400_NANOS, &[][..]),
@@ -302,4 +323,13 @@ async fn the_expiry_date_is_in_the_command_that_writes_the_value() {
             assert_eq!(version.expires_at != 0, version.current, "{way:?}");
         }
     }
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_client_that_cannot_give_its_consent_is_told_to_upgrade() {
+    let manager = TestManager::init().await;
+    let mut operator = manager.operator().await;
+    create(&mut operator, "pw", b"old").await.unwrap();
+    let refusal = rotate(&mut operator, "pw", b"new\n").await.unwrap_err();
+    assert!(!is_question(&refusal) && refusal.message().contains("upgrade this CLI"), "{refusal}");
 }

@@ -133,6 +133,7 @@ impl StoreRun {
                 adopt: purpose == RunPurpose::Adopt,
                 dry_run: purpose == RunPurpose::Check,
                 fields: Vec::new(),
+                empty_fields: item.empty.clone(),
             };
             self.pending.push((write, item));
         }

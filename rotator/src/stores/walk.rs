@@ -32,6 +32,8 @@ pub struct NamedItem {
     pub stamp: String,
     /// The fields that are not empty.
     pub secrets: Vec<(SecretName, FieldValue)>,
+    /// The names of the secrets of the other fields.
+    pub empty: Vec<String>,
 }
 
 /// One traversal of a store, from its first item to its last.
@@ -157,11 +159,13 @@ impl StoreWalk {
         }
 
         let mut secrets = BTreeMap::new();
+        let mut empty = Vec::new();
         for (field, value) in fields {
             let secret = section.name_for(&name, &field);
             let size = value.as_slice().len();
             if size == 0 {
                 warnings.push(format!("{} is empty and was skipped", sanitize(&secret)));
+                empty.push(secret);
                 continue;
             }
             let secret: SecretName = secret.parse().map_err(|error| {
@@ -186,7 +190,7 @@ impl StoreWalk {
 
         self.owners.extend(secrets.keys().map(|secret| (secret.clone(), name.clone())));
         self.warnings.extend(warnings.iter().map(|text| format!("{}: {text}", item_label(&name))));
-        Ok(NamedItem { name, stamp, secrets: secrets.into_iter().collect() })
+        Ok(NamedItem { name, stamp, secrets: secrets.into_iter().collect(), empty })
     }
 }
 

@@ -267,7 +267,7 @@ fn constraints_decide_which_nodes_hold_a_task() {
     assert_eq!(task.text(machine.secret_path("pw")), Ok("hunter2".into()));
     assert!(cluster.ok(["service", "ps", "web"]).contains("Running"));
     let held = task.open(machine.secret_path("pw"), libc::O_RDONLY).unwrap();
-    cluster.ok(["node", "update", "--label-rm", "zone", node.trim()]);
+    cluster.ok(["node", "update", "--force", "--label-rm", "zone", node.trim()]);
     machine.wait_until("the files to go", || task.names(machine.node.mount()) == Ok(vec![]));
     machine
         .wait_until("reads to fail", || task.pread(held, 10, 0) == Err(keyhole_tests::EKEYREVOKED));

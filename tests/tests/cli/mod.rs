@@ -8,6 +8,8 @@ mod invalid_input;
 mod leaked_versions;
 mod machine_errors;
 mod mistakes;
+mod refusals;
+mod restore;
 mod run_user;
 mod search_path;
 mod secret_apply;

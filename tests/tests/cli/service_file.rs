@@ -71,7 +71,9 @@ fn apply_is_atomic_and_idempotent() {
     }
     assert_eq!(changes(), before);
 
-    let output = apply(cluster, "a.toml", &FILE.replace(", \"key\"", ""), &["--wait"]);
+    let without_key = FILE.replace(", \"key\"", "");
+    assert_eq!(apply(cluster, "a.toml", &without_key, &[]).code, 1);
+    let output = apply(cluster, "a.toml", &without_key, &["--wait", "--force"]);
     assert_eq!(
         output.stdout,
         "api: updated\n  revoked key as key, uid 0, mode 0444\nweb: unchanged\n"

@@ -4,6 +4,12 @@ use keyhole_tests::{Cluster, Machine};
 
 const OPTIONS: &str = "target=db/pw,uid=7,gid=8,mode=0400,version=1,reads=ignore-forks,window=1m";
 
+/// Checks that a script has to force this command.
+fn forced(cluster: &Cluster, command: &str) -> String {
+    assert!(cluster.refused(command.split_whitespace()).contains("--force"), "{command}");
+    warnings(cluster, &format!("{command} --force"))
+}
+
 fn cluster_with_grant() -> Cluster {
     let cluster = Cluster::start();
     warnings(&cluster, "secret create --generate pw");
@@ -109,24 +115,29 @@ fn a_templates_result_is_checked_like_a_value() {
     });
     let page = include_str!("../../../docs/apps/templates.md");
     let bundle = page.split_once("text site.pem.tmpl\n").unwrap().1.split_once("```").unwrap().0;
-    let render = |text: &str| apply("--template site.pem", text);
+    let render = |text: &str| apply("--force --template site.pem", text);
     assert_eq!(render(&bundle.replace("site", "new")), "");
     for (text, warning) in [
-        (bundle.replace("site.crt", "new.crt"), "no longer match"),
+        (bundle.replace("site.crt", "new.crt"), "do not match"),
         (bundle.replace("site", "expired"), "site.pem expired on 2020"),
         (bundle.replace('\n', ""), "joins two PEM blocks"),
     ] {
         assert_eq!(render(bundle), "");
+        let unforced = cluster.keyhole_with(
+            "secret apply --dry-run --template site.pem -".split(' '),
+            text.as_bytes(),
+        );
+        assert!(unforced.code == 1 || warning.contains("PEM"), "{unforced:?}");
         assert!(render(&text).contains(warning), "{text}");
     }
 
     render(bundle);
-    assert_eq!(apply("site.crt", &new[0]).matches("no longer match").count(), 1);
+    assert_eq!(apply("--force site.crt", &new[0]).matches("no longer match").count(), 1);
 }
 
 #[test]
 #[ignore = "needs root"]
-fn a_pin_that_splits_a_key_pair_warns() {
+fn a_pin_that_splits_a_key_pair_is_refused() {
     let cluster = cluster_with_grant();
     for year in [2400, 2401] {
         let pair = crate::rollouts::bad_values::pair(&cluster, year).join(" ");
@@ -135,16 +146,19 @@ fn a_pin_that_splits_a_key_pair_warns() {
     let pin = |crt: &str, key: &str| {
         let grants =
             format!("--secret-add source=crt,version={crt} --secret-add source=key,version={key}");
-        warnings(&cluster, &format!("service update web {grants}"))
+        format!("service update web {grants}")
     };
-    assert!(pin("2", "current").contains("only one of them is pinned"));
-    assert!(pin("2", "1").contains("do not match"));
-    assert_eq!(pin("1", "1") + &pin("current", "current"), "");
+    assert!(forced(&cluster, &pin("2", "current")).contains("only one of them is pinned"));
+    assert!(forced(&cluster, &pin("2", "1")).contains("do not match"));
+    assert_eq!(
+        warnings(&cluster, &pin("1", "1")) + &warnings(&cluster, &pin("current", "current")),
+        ""
+    );
 }
 
 #[test]
 #[ignore = "needs root"]
-fn an_owner_or_mode_that_locks_a_reader_out_warns() {
+fn an_owner_or_mode_that_locks_a_reader_out_is_refused() {
     let machine = Machine::start();
     let pw = machine.secret_path("pw");
     let root = machine.web("hunter2");
@@ -163,13 +177,15 @@ fn an_owner_or_mode_that_locks_a_reader_out_warns() {
         "uid=0,gid=1003,mode=0440",
     ] {
         let grant = format!("source=pw,{access}");
-        let output =
-            machine.cluster.keyhole(["service", "update", "--wait", "--secret-add", &grant, "web"]);
-        assert_eq!(output.code, 0, "{output:?}");
-        let warning = format!("opens pw as uid 1000, so {access} locks it out");
-        match user.slurp(&pw) {
-            Ok(_) => assert!(!output.stderr.contains("locks it out"), "{output:?}"),
-            Err(_) => assert!(output.stderr.contains(&warning), "{output:?}"),
+        let update = ["service", "update", "--wait", "--secret-add", &grant, "web"];
+        let output = machine.cluster.keyhole(update);
+        if output.code != 0 {
+            assert!(
+                output.stderr.contains(&format!("opens pw as uid 1000, so {access} locks it out")),
+                "{output:?}"
+            );
+            machine.cluster.ok(update.into_iter().chain(["--force"]));
         }
+        assert_eq!(user.slurp(&pw).is_ok(), output.code == 0, "{output:?}");
     }
 }

@@ -354,10 +354,18 @@ fn progress_is_shown_only_on_a_terminal() {
     let _task = machine.web("one");
     let binary = keyhole_binary().display().to_string();
     let host = format!("unix://{}", machine.cluster.socket().display());
-    let rotate = format!("{binary} --host {host} secret rotate --wait pw /etc/hostname");
+    let rotate =
+        format!("{binary} --host {host} secret rotate --trim-newline --wait pw /etc/hostname");
     let seen = at_terminal(&rotate, &[], "");
     assert!(seen.stdout.contains("\r\x1b[Kdelivered to 1 of 1 nodes\r\x1b[K"), "{seen:?}");
-    let output = machine.cluster.keyhole(["secret", "rotate", "--wait", "pw", "/etc/hostname"]);
+    let output = machine.cluster.keyhole([
+        "secret",
+        "rotate",
+        "--trim-newline",
+        "--wait",
+        "pw",
+        "/etc/hostname",
+    ]);
     assert_eq!(
         (output.stdout.as_str(), output.stderr.as_str()),
         ("pw: version 3\n", "delivered to 1 node\n")
@@ -483,7 +491,8 @@ fn side_effects_of_a_services_change_need_confirmation() {
         let (shown, done) = run_with_confirmation(cluster, words, "n\n");
         assert!(!done && shown.contains(loss), "{words}: {shown}");
         assert_eq!(cluster.ok(["service", "export"]), before);
-        let script = cluster.keyhole(words.split(' '));
+        assert!(cluster.refused(words.split(' ')).contains(loss), "{words}");
+        let script = cluster.keyhole(words.split(' ').chain(["--force"]));
         assert!(script.code == 0 && script.stderr.contains(loss), "{words}: {script:?}");
         assert!(run_with_confirmation(cluster, "service rollback web", "").1);
     }
@@ -518,8 +527,9 @@ fn an_expired_certificate_needs_confirmation() {
     let current =
         || cluster.keyhole(["secret", "inspect", "-f", "{{.CurrentVersion}}", "crt"]).stdout;
     let question = "The certificate in crt expired on 2020-01-01. Continue?";
+    cluster.ok(["secret", "apply", &expired]);
+    cluster.ok(["secret", "rotate", &good]);
     for command in [
-        format!("secret create {}", expired.replace('=', " ")),
         format!("secret rotate {}", expired.replace('=', " ")),
         format!("secret apply {expired}"),
         "secret rollback crt=1".to_owned(),
@@ -533,12 +543,10 @@ fn an_expired_certificate_needs_confirmation() {
         cluster.ok(["secret", "rotate", &good]);
     }
 
-    let warning = "warning: the certificate in crt expired on 2020-01-01";
+    assert!(cluster.refused(["secret", "rotate", &expired]).contains("expired on 2020-01-01"));
     let (shown, done) =
         run_with_confirmation(&cluster, &format!("secret rotate --force {expired}"), "");
-    assert!(done && !shown.contains("Continue"), "{shown}");
-    let script = cluster.keyhole(["secret", "rotate", &expired]);
-    assert!(script.code == 0 && script.stderr.contains(warning), "{script:?}");
+    assert!(done && !shown.contains("Continue") && shown.contains("expired on"), "{shown}");
 }
 
 /// Forgetting the previous CA locks out every machine that has no new certificate.

@@ -83,8 +83,7 @@ async fn execute(operator: &Operator, name: &str, input: Input) -> Result<Output
                 to: 0,
                 reason: String::new(),
                 trial: 0,
-                force: false,
-                ask: false,
+                consent: None,
             };
             Output::Version(operator.api().rollback_secret(request).await?.into_inner().version)
         }

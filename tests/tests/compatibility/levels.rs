@@ -56,6 +56,7 @@ fn assert_reports(cluster: &Cluster, words: &str) {
 fn a_cluster_at_level_6_moves_on_an_hour_after_the_upgrade() {
     let (cluster, clock) = start_with_clock(old_data("cdcaef32", "alone"));
     cluster.ok_with(["secret", "create", "meanwhile", "-"], b"x");
+    assert!(cluster.keyhole(["secret", "rm", "meanwhile"]).stderr.contains("cannot be undone yet"));
     clock.set_seconds(50 * 60);
     assert_reports(&cluster, "min, and keyhole 0.7 cannot be installed again after that");
     cluster.ok(["cluster", "update", "--level", "6"]);

@@ -229,7 +229,7 @@ fn up_stops_if_the_administrator_cannot_log_in_and_a_crash_keeps_the_old_passwor
     let machine = &project.0;
     machine.ok(r"sed -i 's/while sleep 0.5; do/[ $$WORDPRESS_DB_USER = shop_a ] || exit 1; &/' /tmp/test/shop/compose.override.yaml");
     project.compose("up -d");
-    let said = machine.ok("keyhole secret rotate --generate shop_db_admin 2>&1");
+    let said = machine.ok("keyhole secret rotate --force --generate shop_db_admin 2>&1");
     assert!(
         said.contains("shop_db: the database keeps its administrator's old password"),
         "{said}"

@@ -35,7 +35,7 @@ impl Leader {
                 operator.rotate("large", &vec![7; 450 << 10]).await.expect("a version");
             }
             let secret = "large".to_owned();
-            let request = v1::RemoveSecretRequest { secret, forget_previous: false };
+            let request = v1::RemoveSecretRequest { purge: false, secret, forget_previous: false };
             operator.api().remove_secret(request).await.expect("it goes");
             operator.create("b", &vec![8; 20_000]).await.expect("a secret");
         });

@@ -86,7 +86,8 @@ async fn script(socket: &Path, watched: &WatchedDir) -> ScriptResult {
             "tokens" => rotate_tokens(&operator, size).await,
             _ => {
                 let secret = name.to_owned();
-                let request = v1::RemoveSecretRequest { secret, forget_previous: false };
+                let request =
+                    v1::RemoveSecretRequest { purge: false, secret, forget_previous: false };
                 operator.api().remove_secret(request).await.map(drop)
             }
         };

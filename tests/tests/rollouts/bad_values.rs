@@ -111,7 +111,7 @@ fn a_certificate_and_key_mismatch_is_detected() {
     let versions = || cluster.ok(["secret", "inspect", "-f", "{{.CurrentVersion}}", "crt", "key"]);
     for verb in ["rotate", "apply"] {
         let refusal = cluster.refused(["secret", verb, &crt3, &key2]);
-        assert!(refusal.contains("would no longer match"), "{refusal}");
+        assert!(refusal.contains("do not match"), "{refusal}");
         assert_eq!(versions(), "1\n1\n");
     }
     let refusal = cluster.refused(["secret", "rotate", "crt", env!("CARGO_MANIFEST_PATH")]);
@@ -119,9 +119,9 @@ fn a_certificate_and_key_mismatch_is_detected() {
     let warnings = |items: &[&str]| {
         let output = cluster.keyhole(["secret", "rotate"].iter().chain(items));
         assert_eq!(output.code, 0, "{output:?}");
-        output.stderr.matches("no longer match").count()
+        output.stderr.matches("TLS will fail").count()
     };
-    assert_eq!(warnings(&[&crt2]), 1);
+    assert_eq!(warnings(&["--force", &crt2]), 1);
     assert_eq!(warnings(&[&key2]), 0);
     assert_eq!(warnings(&[&crt1, &key1]), 0);
     assert_eq!(warnings(&["--force", &crt3, &key2]), 1);
@@ -255,19 +255,23 @@ fn a_server_is_never_notified_of_half_a_pair() {
     };
     let status = || cluster.keyhole(["status", "--format", "json"]).stdout;
 
-    let first = change(&["rotate", &crt2]);
+    let first = change(&["rotate", "--force", &crt2]);
     assert!(first.code == 0 && first.stderr.contains("delivered, but no program"), "{first:?}");
     assert_eq!(change(&["rotate", &key3]).code, 1, "the second command has the wrong key");
-    assert!(status().contains("keyhole secret rollback crt=1 key=1"), "{}", status());
+    assert!(
+        status().contains("keyhole secret rollback") && status().contains("mismatch"),
+        "{}",
+        status()
+    );
     assert_eq!(change(&["rotate", &key2]).code, 0);
     assert!(!status().contains("mismatch"));
     for _ in 0..2 {
-        let back = change(&["rollback", "crt=1", "key=1"]);
+        let back = change(&["rollback", "--force", "crt=1", "key=1"]);
         assert_eq!((back.code, &*back.stdout), (0, "crt: version 1\nkey: version 1\n"), "{back:?}");
     }
     assert_eq!(server.exit_status(), None);
 
-    assert_eq!(change(&["rotate", "--force", &crt2]).code, 1);
+    assert_eq!(change(&["rotate", "--force", &crt2, &key3]).code, 1);
     server.wait();
     wait::until("the old certificate's warning", || {
         let status = status();

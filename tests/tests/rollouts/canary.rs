@@ -400,6 +400,7 @@ fn only_one_nginx_serves_an_expired_canary_certificate_until_rollback() {
         "--canary=1s",
         "--check",
         &check,
+        "--force",
         "site.pem",
         &expired,
     ]);

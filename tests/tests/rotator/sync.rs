@@ -234,9 +234,7 @@ fn no_answer_removes_or_empties_a_secret() {
     ]);
     shop.wait_for_value("shop.z", "5");
     shop.wait_for_problem("item no name: shop.no name: invalid secret name");
-    shop.wait_for_problem(
-        "shop.a.y is missing or empty in the external store, so it keeps its last value; 1 more",
-    );
+    shop.wait_for_problem("item a: shop.a.x has become empty in the external store");
     shop.offer(&[
         item("a", "3", &[("x", "1"), ("y", "2")]),
         json!({"name": "z", "error": "no right"}),
@@ -432,7 +430,10 @@ fn an_import_replaces_all_values_of_a_file_in_one_command() {
     templates::write(cluster, "strict", "{{ secret `KEY` | dotenv }}");
     let output = cluster.keyhole_with(import, b"USER=b\nKEY=\"it's\"\nPW=pw-b");
     assert!(output.code == 1 && output.stderr.contains("template strict"), "{output:?}");
-    assert_eq!(shop.value("url").unwrap(), "b:pw-b");
+    assert_eq!(shop.value("url").unwrap(), "a:pw-a");
+
+    cluster.ok_with(import, b"USER=b\nKEY=k\nPW=pw-b");
+    shop.wait_for_value("url", "b:pw-b");
     assert!(shop.versions().contains("url 2"));
 }
 
@@ -472,17 +473,48 @@ fn a_check_judges_the_fields_that_the_store_has_now() {
 
 #[test]
 #[ignore = "needs root"]
-fn a_new_user_without_its_password_is_reported_as_a_split_login() {
+fn a_new_user_without_its_password_is_not_synced() {
     let shop = SyncFixture::new();
     shop.offer(&[item("db", "1", &[("user", "a"), ("password", "1")])]);
     let _rotator = shop.start();
     shop.wait_for_value("shop.db.user", "a");
+    shop.offer(&[item("db", "2", &[("user", "b"), ("password", "")])]);
+    shop.wait_for_problem("shop.db.password has become empty");
+    assert_eq!(shop.versions(), "shop.db.password 1, shop.db.user 1");
+
+    // A field may be removed on purpose.
     shop.machine.service("web", &["shop.db.user", "shop.db.password"]);
-    let status = || shop.machine.cluster.ok(["status", "--format", "json"]);
-    shop.offer(&[item("db", "2", &[("user", "a"), ("password", "")])]);
-    shop.wait_for_problem("is missing or empty");
-    assert!(!status().contains("split"));
-    shop.offer(&[item("db", "3", &[("user", "b"), ("password", "")])]);
+    shop.offer(&[item("db", "3", &[("user", "b")])]);
     shop.wait_for_value("shop.db.user", "b");
-    assert!(status().contains("web has the new shop.db.user with the old shop.db.password"));
+    shop.machine.wait_until("the split login", || {
+        shop.status().contains("web has the new shop.db.user with the old shop.db.password")
+    });
+}
+
+#[test]
+#[ignore = "needs root"]
+fn a_leaked_value_returns_only_beside_a_new_one() {
+    let shop = SyncFixture::new();
+    let offer = |stamp, user, password| {
+        shop.offer(&[item("db", stamp, &[("user", user), ("password", password)])])
+    };
+    offer("1", "a", "leaked");
+    let _rotator = shop.start();
+    shop.wait_for_value("shop.db.user", "a");
+    offer("2", "b", "second");
+    shop.wait_for_value("shop.db.user", "b");
+    for secret in ["shop.db.user", "shop.db.password"] {
+        shop.machine.cluster.ok(["secret", "update", "--no-fallback", secret]);
+    }
+
+    offer("3", "a", "leaked");
+    shop.wait_for_problem("marked as leaked");
+    assert_eq!(shop.versions(), "shop.db.password 2, shop.db.user 2");
+    offer("4", "a", "third");
+    shop.wait_for_value("shop.db.password", "third");
+    assert!(
+        shop.status().contains("shop.db.user has a value again that is marked as leaked"),
+        "{}",
+        shop.status()
+    );
 }

@@ -314,7 +314,7 @@ fn foreign_certificates_and_operator_requests_from_nodes_are_rejected() {
             successor: None,
             node: member.id().to_owned(),
             force: true,
-            ask: false,
+            consent: None,
         };
         assert_refused(
             operator.remove_node(request).await,

@@ -128,7 +128,7 @@ fn the_rotator_has_its_own_user_unless_only_root_can_read_a_login() {
         .wait_until("a call of psql", "keyhole rotator ls | grep -i 'other.*connection refused'");
     assert_eq!(user(&machine, "keyhole-rotator"), "keyhole-rotator");
 
-    machine.ok("keyhole service update rotator --secret-rm rotator-db --secret-add source=rotator-db,mode=0400");
+    machine.ok("keyhole service update rotator --force --secret-rm rotator-db --secret-add source=rotator-db,mode=0400");
     assert_refuses_to_start(&machine, "keyhole-rotator", "cannot access /run/secrets/rotator-db");
 
     // A rotator of an older release has never run in its sandbox, and keeps working.

@@ -316,7 +316,8 @@ fn removing_secrets_frees_a_log_that_has_grown_into_the_reserve() {
         names.push(format!("s{}", names.len()));
         cluster.create_secrets(names.last().cloned(), &[7; 500_000]);
     }
-    cluster.ok(["secret", "rm"].into_iter().chain(names[1..].iter().map(String::as_str)));
+    cluster
+        .ok(["secret", "rm", "--purge"].into_iter().chain(names[1..].iter().map(String::as_str)));
     wait::until_within(Duration::from_secs(40), "the space", || {
         if free() > 40 { Ok(()) } else { Err(format!("{} MiB are free", free())) }
     });

@@ -50,11 +50,11 @@ fn certificate_expiry_follows_the_current_version() {
     assert!(expiring(&cluster).is_empty());
     cluster.ok(["secret", "rollback", "tls"]);
     assert_eq!(expiring(&cluster), ["tls"]);
-    with(&["secret", "rotate", "tls", "-"], &certificate(DAY * 90));
+    with(&["secret", "rotate", "--force", "tls", "-"], &certificate(DAY * 90));
     assert!(expiring(&cluster).is_empty());
     // A value that is not a certificate gets no special treatment.
     let broken = soon.replace("MII", "AAA");
-    assert_eq!(with(&["secret", "rotate", "tls", "-"], &broken), "tls: version 4\n");
+    assert_eq!(with(&["secret", "rotate", "--force", "tls", "-"], &broken), "tls: version 4\n");
     assert!(expiring(&cluster).is_empty());
     assert_eq!(with(&["secret", "apply", "tls", "-"], &soon), "tls: rotated, version 5\n");
     assert_eq!(with(&["secret", "apply", "tls", "-"], &soon), "tls: unchanged, version 5\n");

@@ -102,7 +102,7 @@ fn reports_tasks_without_files_and_offline_nodes() {
     cluster.ok(["node", "update", "--label-add", "zone=a", id.trim()]);
     fixture.machine.update("jobs", &["--constraint-add", "node.labels.zone==a"]);
     let _task = node.task("jobs");
-    cluster.ok(["node", "update", "--label-rm", "zone", id.trim()]);
+    cluster.ok(["node", "update", "--force", "--label-rm", "zone", id.trim()]);
     fixture.run_remedy(&fixture.wait_for_problem("no_files", "NO FILES jobs 1 task on"));
     cluster.ok(["node", "update", "--label-add", "zone=a", id.trim()]);
     fixture.wait_until_healthy();
@@ -139,7 +139,8 @@ fn reports_outdated_and_unknown_versions() {
     task.kill();
     fixture.wait_until_healthy();
 
-    fixture.machine.rotate("pw", certificate(Duration::ZERO));
+    let rotate = ["secret", "rotate", "--force", "--wait", "pw", "-"];
+    fixture.machine.cluster.ok_with(rotate, certificate(Duration::ZERO).as_bytes());
     fixture.wait_for_problem("ended", "ENDED pw 0 min ago");
 }
 

@@ -56,6 +56,7 @@ pub(super) const OTHER_EVENTS: &[EventKind] = &[
     EventKind { name: "docker-restart", variants: &["shop"], run: restart_docker },
     EventKind { name: "new-manager", variants: &["manager"], run: replace_manager },
     EventKind { name: "new-ca", variants: &["cluster"], run: replace_ca },
+    EventKind { name: "removal", variants: &["restore", "reused-name"], run: remove_and_restore },
     EventKind { name: "snapshot", variants: &["fresh", "old"], run: single_server::boot_snapshot },
     EventKind { name: "long-pause", variants: &["35", "120"], run: single_server::stay_off },
 ];
@@ -390,6 +391,37 @@ fn replace_manager(site: &Site, role: &str, rng: &mut Rng) {
     guides::join_manager(site, &host);
     site.laptop.until("keyhole cluster unlock-key");
     guides::follow_new_ca(site);
+}
+
+/// Somebody removes a secret by mistake, and notices it up to half a minute later.
+fn remove_and_restore(site: &Site, variant: &str, rng: &mut Rng) {
+    let name = format!("spare-{}", rng.below(1_000_000));
+    let value = new_pw(site, "spare");
+    // An answer may be lost although the cluster has made the change.
+    let ensure = |command: &str, name: &str, filter: &str| {
+        let is_done =
+            format!("keyhole secret ls -q -f names={name} -f removed={filter} | grep -q .");
+        site.laptop.until(&format!("{is_done} || keyhole secret {command} && {is_done}"));
+    };
+    store(site, &name, &format!("keyhole secret apply {name} -"), &value);
+    ensure(&format!("rm {name}"), &name, "true");
+    sleep(Duration::from_secs(rng.below(30) as u64));
+
+    let mut restored = name.clone();
+    if variant == "reused-name" {
+        ensure(&format!("create --generate {name}"), &name, "false");
+        restored += ".old";
+    }
+    ensure(&format!("restore --name {restored} {name}"), &restored, "false");
+    let (version, output) =
+        store(site, &restored, &format!("keyhole secret apply {restored} -"), &value);
+    if version != 1 {
+        site.fault(format!("{restored} has returned with another value: {}", output.stdout));
+    }
+    // The restore at the end of the year finds removed secrets in its backup.
+    for name in [&name, &restored] {
+        ensure(&format!("rm {name}"), name, "true");
+    }
 }
 
 fn replace_ca(site: &Site, _: &str, _: &mut Rng) {

@@ -133,7 +133,7 @@ impl Registration {
         login: &v1::SecretInfo,
     ) -> Result<(), Failure> {
         self.withdraw_login(manager, login).await?;
-        remove(manager, &self.login).await.map(drop)
+        remove(manager, &self.login, false).await.map(drop)
     }
 
     /// Takes the login away from the rotator, but keeps it.

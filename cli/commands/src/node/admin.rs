@@ -289,11 +289,12 @@ impl NodeUpdateArgs {
             ..Default::default()
         };
         let mut manager = ManagerClient::connect(global).await?;
-        let send = async |ask| {
-            let request = v1::UpdateNodeRequest { ask, ..request.clone() };
+        let send = async |consent| {
+            let request = v1::UpdateNodeRequest { consent, ..request.clone() };
             manager.api.update_node(request).await.map_err(failure_about(&self.node))
         };
-        let changed = send_confirmed(console, self.force, send).await?.into_inner();
+        let consent = v1::Consent { force: self.force, ..Default::default() };
+        let changed = send_confirmed(console, consent, send).await?.into_inner();
         changed.warnings.iter().for_each(|warning| console.warn(warning));
         console.line(&changed.hostname)
     }
@@ -319,13 +320,17 @@ impl NodeRmArgs {
         let mut manager = ManagerClient::connect(global).await?;
         let force = self.force;
         let remove = async |console: &mut Console, name: &str| {
-            let send = async |ask| {
-                let request =
-                    v1::RemoveNodeRequest { successor: None, node: name.to_owned(), force, ask };
+            let send = async |consent| {
+                let request = v1::RemoveNodeRequest {
+                    successor: None,
+                    node: name.to_owned(),
+                    force,
+                    consent,
+                };
                 Ok(manager.api.remove_node(request).await?)
             };
             // `--force` does not say which node is meant.
-            let removed = send_confirmed(console, false, send).await?.into_inner();
+            let removed = send_confirmed(console, v1::Consent::default(), send).await?.into_inner();
             removed.warnings.iter().for_each(|warning| console.warn(warning));
             console.note(&format!(
                 "If the node was compromised, list the secrets to rotate with --no-fallback: \

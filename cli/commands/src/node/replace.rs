@@ -11,7 +11,6 @@ use keyhole_domain::{
 use keyhole_proto::v1;
 use keyhole_terminal::console::Console;
 use keyhole_terminal::failure::Failure;
-use keyhole_terminal::prompt::send_confirmed;
 
 /// Arguments of `keyhole node replace`.
 #[derive(Debug, Args)]
@@ -52,6 +51,7 @@ impl NodeReplaceArgs {
         let request = v1::UpdateNodeRequest {
             node: new.id.clone(),
             label_add: old.labels.clone(),
+            consent: Some(v1::Consent { force: true, ..Default::default() }),
             availability: if is_active {
                 v1::Availability::Unspecified.into()
             } else {
@@ -59,10 +59,7 @@ impl NodeReplaceArgs {
             },
             ..Default::default()
         };
-        let send = async |ask| {
-            Ok(manager.api.update_node(v1::UpdateNodeRequest { ask, ..request.clone() }).await?)
-        };
-        let changed = send_confirmed(console, false, send).await?.into_inner();
+        let changed = manager.api.update_node(request).await?.into_inner();
         changed.warnings.iter().for_each(|warning| console.warn(warning));
         // The old node goes last, so that an interrupted command can be repeated.
         self.move_constraints(&mut manager, &old, &new, console).await?;

@@ -1,5 +1,6 @@
 //! `keyhole secret apply`: creates or rotates secrets, idempotently.
 
+use crate::consent::ConsentOptions;
 use clap::Args;
 use keyhole_client::manager::{ManagerClient, object_request};
 use keyhole_client::options::global::GlobalOptions;
@@ -29,9 +30,8 @@ pub struct SecretApplyArgs {
     /// Treat the files as templates, and render the values from them
     #[arg(long, conflicts_with_all = ["expires", "allow_empty", "trial", "generate"])]
     template: bool,
-    /// Accept an expired certificate, or one that does not match its key
-    #[arg(long)]
-    force: bool,
+    #[command(flatten)]
+    consent: ConsentOptions,
     /// Let no service fall back to an earlier version, as after a leak
     #[arg(long, conflicts_with_all = ["trial", "generate"])]
     no_fallback: bool,
@@ -84,15 +84,14 @@ impl SecretApplyArgs {
             trial: self.canary.request(),
             items: seal(&manager.seal_recipient().await?, InputPurpose::Apply, values)?,
             expires_at,
-            force: self.force,
             dry_run: self.dry_run,
             no_fallback: self.no_fallback,
             template: self.template,
             allow_empty: self.value.allow_empty,
             ..Default::default()
         };
-        let applied = send_confirmed(console, self.force, async |ask| {
-            apply_sealed(&mut manager, v1::ApplySecretsRequest { ask, ..request.clone() }).await
+        let applied = send_confirmed(console, self.consent.into(), async |consent| {
+            apply_sealed(&mut manager, v1::ApplySecretsRequest { consent, ..request.clone() }).await
         })
         .await?;
 

@@ -1,5 +1,6 @@
 //! `keyhole secret rollback` and `update`: changes that need no new value.
 
+use crate::consent::ConsentOptions;
 use clap::Args;
 use keyhole_client::manager::{ManagerClient, failure_about, object_request};
 use keyhole_client::options::global::GlobalOptions;
@@ -16,9 +17,8 @@ pub struct SecretRollbackArgs {
     /// Names or ids; several secrets are rolled back atomically
     #[arg(required = true, value_name = "SECRET[=VERSION]")]
     secrets: Vec<String>,
-    /// Accept an expired certificate, or one that does not match its key, and notify programs
-    #[arg(long)]
-    force: bool,
+    #[command(flatten)]
+    consent: ConsentOptions,
     /// Version to make current [default: the previous version; with a canary, only abort it]
     #[arg(long, value_name = "VERSION", value_parser = parse_version)]
     to: Option<u64>,
@@ -67,7 +67,7 @@ impl SecretRetryArgs {
             found.map_err(failure_about(&self.secret))?.into_inner();
         let rollback = SecretRollbackArgs {
             secrets: vec![id],
-            force: false,
+            consent: ConsentOptions::default(),
             to: Some(current),
             wait: self.wait,
         };
@@ -82,18 +82,16 @@ impl SecretRollbackArgs {
         console: &mut Console,
     ) -> Result<(), Failure> {
         let items = self.items()?;
-        let force = self.force;
         let mut manager = ManagerClient::connect(global).await?;
-        let changed = send_confirmed(console, force, async |ask| {
+        let changed = send_confirmed(console, self.consent.into(), async |consent| {
             let [Item { secret, to }] = &items[..] else {
-                let request = v1::RollbackSecretsRequest { items: items.clone(), force, ask };
+                let request = v1::RollbackSecretsRequest { items: items.clone(), consent };
                 return Ok(manager.api.rollback_secrets(request).await?.into_inner().secrets);
             };
             let request = v1::RollbackSecretRequest {
                 secret: secret.clone(),
                 to: *to,
-                force,
-                ask,
+                consent,
                 ..Default::default()
             };
             let changed = manager.api.rollback_secret(request).await;

@@ -5,7 +5,7 @@ use std::io::Read;
 use std::path::{Path, PathBuf};
 
 use clap::{ArgGroup, Args};
-use keyhole_client::manager::ManagerClient;
+use keyhole_client::manager::{ManagerClient, object_request};
 use keyhole_client::options::global::GlobalOptions;
 use keyhole_client::options::labels::{self, Label};
 use keyhole_client::secrets::{AppliedSecret, SecretChange, apply, item_values, result_lines};
@@ -23,6 +23,9 @@ use keyhole_terminal::failure::Failure;
 use keyhole_terminal::value;
 use tonic::Code;
 use zeroize::Zeroizing;
+
+/// `import --force` only means that existing values may be replaced.
+const REMEDY: &str = "store that value with 'keyhole secret apply --force'";
 
 /// Arguments of `keyhole secret import`.
 #[derive(Debug, Args)]
@@ -49,6 +52,12 @@ pub struct SecretImportArgs {
     /// Rotate existing secrets whose value differs
     #[arg(long)]
     force: bool,
+    /// Accept a value that --no-fallback has marked as leaked
+    #[arg(long)]
+    allow_leaked: bool,
+    /// With --whole, accept a variable that has become empty
+    #[arg(long, requires = "whole")]
+    allow_empty: bool,
     /// Only show what would change
     #[arg(long)]
     dry_run: bool,
@@ -70,6 +79,8 @@ impl SecretImportArgs {
             labels: labels::to_map(&self.label)?,
             dry_run: self.dry_run,
             lists_lost_variables: self.whole.is_some(),
+            allow_empty: self.allow_empty,
+            consent: Some(v1::Consent { allow_leaked: self.allow_leaked, ..Default::default() }),
             ..Default::default()
         };
 
@@ -120,14 +131,23 @@ impl SecretImportArgs {
         walk: &mut StoreWalk,
     ) -> Result<Vec<NamedItem>, Failure> {
         let mut accepted = Vec::new();
+        let mut is_refused = false;
         for item in items {
             match self.check_item(manager, &item, request, walk).await {
                 Ok(()) => accepted.push(item),
                 Err(failure) if is_item_failure(&failure) => {
-                    walk.problems.push(failure.to_string())
+                    is_refused |= failure.grpc_code() == Some(Code::FailedPrecondition);
+                    walk.problems.push(failure.unconfirmed(REMEDY).to_string());
                 }
                 Err(failure) => return Err(failure),
             }
+        }
+        // Any other variable may be the second half of a refused one's login.
+        if is_refused && self.force && self.env_file.is_some() && !accepted.is_empty() {
+            walk.problems.push(
+                "the other variables were skipped too, so that no login changes by half".to_owned(),
+            );
+            accepted.clear();
         }
         Ok(accepted)
     }
@@ -140,8 +160,21 @@ impl SecretImportArgs {
         request: &v1::ApplySecretsRequest,
         walk: &mut StoreWalk,
     ) -> Result<(), Failure> {
-        let dry_run = v1::ApplySecretsRequest { dry_run: true, ..request.clone() };
+        // The other half of a key pair may be another item.
+        let consent = request.consent.map(|consent| v1::Consent { is_piecewise: true, ..consent });
+        let dry_run = v1::ApplySecretsRequest { dry_run: true, consent, ..request.clone() };
         let planned = apply(manager, item_values(item), dry_run).await?;
+        if self.force && planned.iter().any(|planned| planned.change == SecretChange::Rotated) {
+            for name in &item.empty {
+                if has_value(manager, name).await? {
+                    return Err(Failure::new(format!(
+                        "{name} is empty, so it would keep its old value while others change, and {} was skipped; \
+                         give it a value, or leave it out",
+                        item_label(&item.name)
+                    )));
+                }
+            }
+        }
         for ((name, _), planned) in item.secrets.iter().zip(planned) {
             if planned.change == SecretChange::Rotated && !self.force {
                 walk.warnings.extend(planned.secret.warnings);
@@ -173,6 +206,7 @@ impl SecretImportArgs {
             .map_err(|error| Failure::new(format!("{file}, {error}")))?;
 
         let mut values = Vec::new();
+        let mut empty = Vec::new();
         for variable @ EnvVariable { line, name, caveat, .. } in &variables {
             let value = FieldValue::new(variable.value());
             if let Some(caveat) = caveat {
@@ -186,9 +220,8 @@ impl SecretImportArgs {
                     "{file} is encrypted with SOPS; use --from sops path={file}"
                 )));
             } else if value.as_slice().is_empty() && self.whole.is_none() {
-                let kept = if self.force { "; an existing secret keeps its value" } else { "" };
-                walk.warnings
-                    .push(format!("{file}, line {line}: {name} is empty and was skipped{kept}"));
+                walk.warnings.push(format!("{file}, line {line}: {name} is empty and was skipped"));
+                empty.push(section.name_for(name, ""));
             } else {
                 values.push((name.to_string(), value));
             }
@@ -204,7 +237,10 @@ impl SecretImportArgs {
             let fields = Some([(String::new(), value)].into());
             page.items.push(FetchedItem { name, fields, ..Default::default() });
         }
-        walk.process_page(section, page, &BTreeMap::new()).map_err(Failure::new)
+        let mut items = walk.process_page(section, page, &BTreeMap::new()).map_err(Failure::new)?;
+        // Any other variable may be the second half of an empty one's login.
+        items.iter_mut().for_each(|item| item.empty.clone_from(&empty));
+        Ok(items)
     }
 
     fn store(&self, name: &SectionName) -> Result<StoreSection, Failure> {
@@ -235,6 +271,14 @@ impl SecretImportArgs {
             );
         }
         Ok(items)
+    }
+}
+
+async fn has_value(manager: &mut ManagerClient, name: &str) -> Result<bool, Failure> {
+    match manager.api.inspect_secret(object_request(name)).await {
+        Ok(found) => Ok(found.into_inner().versions.iter().any(|own| own.current && own.size > 0)),
+        Err(status) if status.code() == Code::NotFound => Ok(false),
+        Err(status) => Err(status.into()),
     }
 }
 
@@ -284,7 +328,7 @@ async fn write_batches(
             }
             Err(failure) if !is_item_failure(&failure) => return Err(failure),
             Err(_) if batch.len() > 1 => batches.split(range),
-            Err(failure) => walk.problems.push(failure.to_string()),
+            Err(failure) => walk.problems.push(failure.unconfirmed(REMEDY).to_string()),
         }
     }
     if rotations > 1 {

@@ -20,6 +20,9 @@ const MAX_COMMANDS: usize = 10;
 /// Arguments of `keyhole secret rm`.
 #[derive(Debug, Args)]
 pub struct SecretRmArgs {
+    /// Keep nothing for 'keyhole secret restore', as after a leak; also for removed secrets
+    #[arg(long)]
+    purge: bool,
     /// Names or ids; the first 12 characters of an id are enough
     #[arg(required = true, value_name = "SECRET")]
     secrets: Vec<String>,
@@ -41,15 +44,16 @@ impl SecretRmArgs {
         console: &mut Console,
     ) -> Result<(), Failure> {
         let mut manager = ManagerClient::connect(global).await?;
+        let mut restorable = Vec::new();
         let remove = async |console: &mut Console, name: &str| {
-            let mut outcome = remove(&mut manager, name).await;
+            let mut outcome = remove(&mut manager, name, self.purge).await;
             if let (Err(failure), Some(release)) = (&outcome, self.release)
                 && failure.grpc_code() == Some(Code::FailedPrecondition)
                 && is_used_only_by_projects(&mut manager, name).await
                 // Without an engine, the first refusal says best what to do.
                 && release(global, name).await.is_ok()
             {
-                outcome = remove(&mut manager, name).await;
+                outcome = remove(&mut manager, name, self.purge).await;
             }
             let removed = match outcome {
                 Ok(removed) => removed,
@@ -59,9 +63,19 @@ impl SecretRmArgs {
                 console.warn(&warning);
             }
             removed.warnings.iter().for_each(|warning| console.warn(warning));
+            if removed.can_be_restored {
+                // A template is removed before its inputs, and restored after them.
+                restorable.insert(0, removed.name.clone());
+            }
             console.line(&removed.name)
         };
         let (_, outcome) = for_each(console, &self.secrets, remove).await;
+        if !restorable.is_empty() {
+            console.hint(&format!(
+                "To undo this within 7 days: keyhole secret restore {}",
+                restorable.join(" ")
+            ));
+        }
         outcome
     }
 }

@@ -1,7 +1,8 @@
 //! `keyhole secret rotate`: replaces the value of one secret, or of several secrets in one step.
 
+use crate::consent::ConsentOptions;
 use clap::Args;
-use keyhole_client::manager::{ManagerClient, failure_about, object_request};
+use keyhole_client::manager::ManagerClient;
 use keyhole_client::options::global::GlobalOptions;
 use keyhole_client::secrets;
 use keyhole_proto::v1;
@@ -25,9 +26,8 @@ pub struct SecretRotateArgs {
     /// Revoke the old credential immediately, even if it is in use; only for secrets with a rotator
     #[arg(long, conflicts_with = "generate")]
     now: bool,
-    /// Accept an expired certificate, or one that does not match its key
-    #[arg(long)]
-    force: bool,
+    #[command(flatten)]
+    consent: ConsentOptions,
     /// Let no service fall back to an earlier version, as after a leak
     #[arg(long, conflicts_with = "trial")]
     no_fallback: bool,
@@ -73,12 +73,9 @@ impl SecretRotateArgs {
 
         let expires_at = self.expiry.expires_at(console)?;
         let items = values::parse_sources(&self.what, self.value)?;
-        let values = values::read("rotate", items, self.value, console)?;
+        let values = values::read("rotate", items, self.value.for_rotation(), console)?;
 
         let mut manager = ManagerClient::connect(global).await?;
-        if self.value.generate {
-            reject_if_rotator_managed(&mut manager, &self.what[0]).await?;
-        }
         let trial = self.canary.request();
         let items = secrets::seal(&manager.seal_recipient().await?, InputPurpose::Rotate, values)?;
         let explain_refusal = secrets::refusal_for(&items);
@@ -86,13 +83,12 @@ impl SecretRotateArgs {
             items,
             trial,
             expires_at,
-            force: self.force,
             allow_empty: self.value.allow_empty,
-            ask: false,
+            consent: None,
             no_fallback: self.no_fallback,
         };
-        let changed = send_confirmed(console, self.force, async |ask| {
-            let request = v1::RotateSecretsRequest { ask, ..request.clone() };
+        let changed = send_confirmed(console, self.consent.into(), async |consent| {
+            let request = v1::RotateSecretsRequest { consent, ..request.clone() };
             Ok(manager.api.rotate_secrets(request).await.map_err(&explain_refusal)?.into_inner())
         })
         .await?;
@@ -120,27 +116,6 @@ async fn forbid_fallback(manager: &mut ManagerClient, secrets: &[String]) -> Res
             ..Default::default()
         };
         manager.api.update_secret(request).await?;
-    }
-    Ok(())
-}
-
-/// Returns an error if a rotator creates this secret's values. Such a value is a credential of
-/// another system, such as a database, which would not accept one that is generated here.
-async fn reject_if_rotator_managed(
-    manager: &mut ManagerClient,
-    secret: &str,
-) -> Result<(), Failure> {
-    let v1::SecretInfo { id, name, .. } = manager
-        .api
-        .inspect_secret(object_request(secret))
-        .await
-        .map_err(failure_about(secret))?
-        .into_inner();
-    let rotations = manager.api.list_rotations(v1::ListRequest {}).await?.into_inner().rotations;
-    if rotations.iter().any(|rotation| rotation.secret == id) {
-        return Err(Failure::new(format!(
-            "a rotator creates the values of {name}: leave out --generate"
-        )));
     }
     Ok(())
 }

@@ -28,8 +28,10 @@ pub(super) static COLUMNS: Columns = Columns {
         ("Label", "LABEL"),
     ],
     table: &["ID", "Name", "Version", "CreatedAt", "UpdatedAt"],
-    filters: &["id", "name", "names", "label"],
+    filters: FILTERS,
 };
+
+pub(super) const FILTERS: &[&str] = &["id", "name", "names", "label", "removed"];
 
 /// Runs `keyhole secret ls`.
 pub(super) async fn list(
@@ -40,19 +42,21 @@ pub(super) async fn list(
     let listing = Listing::new(&COLUMNS, options)?;
     let mut manager = ManagerClient::connect(global).await?;
     let mut secrets = manager.api.list_secrets(v1::ListRequest {}).await?.into_inner().secrets;
-    secrets.retain(|secret| {
-        let subject = FilterSubject {
-            id: &secret.id,
-            name: &secret.name,
-            labels: Some(&secret.labels),
-            properties: &[],
-        };
-        Filter::matches(&options.filters, &subject)
-    });
+    secrets.retain(|secret| matches(&options.filters, secret, false));
     secrets.sort_by(|a, b| natural::compare(&a.name, &b.name));
     let now = console.now();
     let rows: Vec<_> = secrets.iter().map(|secret| row(secret, now)).collect();
     console.print(&listing.show(&rows)?)
+}
+
+pub(super) fn matches(filters: &[Filter], secret: &v1::SecretInfo, is_removed: bool) -> bool {
+    let subject = FilterSubject {
+        id: &secret.id,
+        name: &secret.name,
+        labels: Some(&secret.labels),
+        properties: &[("removed", if is_removed { "true" } else { "false" })],
+    };
+    Filter::matches(filters, &subject)
 }
 
 fn row(secret: &v1::SecretInfo, now: u64) -> Datum {

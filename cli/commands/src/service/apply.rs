@@ -1,5 +1,6 @@
 //! `keyhole service apply` and `export`: services from a file, and the file from services.
 
+use crate::consent::ConsentOptions;
 use std::io::Read;
 use std::path::{Path, PathBuf};
 
@@ -27,9 +28,8 @@ pub struct ServiceApplyArgs {
     /// Remove services that this file created but no longer lists; the file must set 'name'
     #[arg(long)]
     prune: bool,
-    /// Do not ask for confirmation if running tasks would lose files
-    #[arg(long)]
-    force: bool,
+    #[command(flatten)]
+    consent: ConsentOptions,
     /// Only show the difference
     #[arg(long, conflicts_with = "wait")]
     dry_run: bool,
@@ -56,13 +56,13 @@ impl ServiceApplyArgs {
         let owner = name.unwrap_or_default();
         let mut manager = ManagerClient::connect(global).await?;
         let Self { prune, dry_run, .. } = self;
-        let request = v1::ApplyServicesRequest { services, owner, prune, dry_run, ask: false };
-        let send = async |ask| {
-            let request = v1::ApplyServicesRequest { ask, ..request.clone() };
+        let request = v1::ApplyServicesRequest { services, owner, prune, dry_run, consent: None };
+        let send = async |consent| {
+            let request = v1::ApplyServicesRequest { consent, ..request.clone() };
             Ok(manager.api.apply_services(request).await?.into_inner())
         };
         let v1::ServicesApplied { items, revision, fault } =
-            send_confirmed(console, self.force, send).await?;
+            send_confirmed(console, self.consent.into(), send).await?;
         if let Some(v1::services_applied::Fault { service, grant, why: reason }) = fault {
             let (service_line, grant_lines) =
                 lines.get(service as usize).cloned().unwrap_or_default();

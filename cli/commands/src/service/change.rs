@@ -1,5 +1,6 @@
 //! `keyhole service create`, `update` and `rollback`.
 
+use crate::consent::ConsentOptions;
 use std::collections::BTreeMap;
 
 use clap::Args;
@@ -70,6 +71,9 @@ pub struct ServiceCreateArgs {
     update: UpdateOptions,
     #[arg(long = "force", hide = true, id = "force")]
     _force: bool,
+    /// Accept a pin to a version that --no-fallback has marked as leaked
+    #[arg(long)]
+    allow_leaked: bool,
     #[command(flatten)]
     _docker: DockerOptions,
 }
@@ -77,6 +81,7 @@ pub struct ServiceCreateArgs {
 /// Arguments of `keyhole service update`.
 #[derive(Debug, Args)]
 #[command(mut_arg("wait", WaitOptions::without_read))]
+#[command(mut_arg("force", |force| force.help("Go ahead even if that may break an application; alone, dismiss a failed rollout")))]
 pub struct ServiceUpdateArgs {
     /// Grant a secret, or change the given options of its file: NAME, or source=,target=,uid=,gid=,mode=[,field=,version=N,reads=,window=]
     #[arg(long, value_name = "SPEC")]
@@ -115,9 +120,8 @@ pub struct ServiceUpdateArgs {
     update: UpdateOptions,
     #[command(flatten)]
     wait: WaitOptions,
-    /// Do not ask if running tasks would lose their files; alone, dismiss a failed rollout
-    #[arg(long)]
-    force: bool,
+    #[command(flatten)]
+    consent: ConsentOptions,
     #[command(flatten)]
     _docker: DockerOptions,
     /// Name or id; the first 12 characters of the id are enough
@@ -128,9 +132,8 @@ pub struct ServiceUpdateArgs {
 #[derive(Debug, Args)]
 #[command(mut_arg("wait", WaitOptions::without_read))]
 pub struct ServiceRollbackArgs {
-    /// Go ahead even if running tasks would lose files, or a window would cut them off
-    #[arg(long)]
-    force: bool,
+    #[command(flatten)]
+    consent: ConsentOptions,
     #[command(flatten)]
     wait: WaitOptions,
     #[command(flatten)]
@@ -177,14 +180,15 @@ impl ServiceCreateArgs {
             pods: self.pods.iter().map(ToString::to_string).collect(),
             any_node: Some(self.any_node),
             update: self.update.applied_to(None),
-            ask: false,
+            consent: None,
         };
         let mut manager = ManagerClient::connect(global).await?;
-        let send = async |ask| {
-            let request = v1::CreateServiceRequest { ask, ..request.clone() };
+        let send = async |consent| {
+            let request = v1::CreateServiceRequest { consent, ..request.clone() };
             manager.api.create_service(request).await.map_err(failure_about(name.as_str()))
         };
-        let created = send_confirmed(console, false, send).await?.into_inner();
+        let consent = v1::Consent { allow_leaked: self.allow_leaked, ..Default::default() };
+        let created = send_confirmed(console, consent, send).await?.into_inner();
         if let Some(constraint) = &created.added_constraint {
             console
                 .note(&format!("Service {name} runs only on the cluster's one node: {constraint}"));
@@ -226,7 +230,7 @@ impl ServiceUpdateArgs {
         let unchanged =
             v1::UpdateServiceRequest { service: request.service.clone(), ..Default::default() };
         let clears_on_rotate = self.on_rotate == Some(None);
-        if clears_on_rotate || (request == unchanged && self.force) {
+        if clears_on_rotate || (request == unchanged && self.consent.force) {
             let mut manager = ManagerClient::connect(global).await?;
             let found = fetch_service(&mut manager, &request.service).await?;
             let label = OnRotate::LABEL.to_owned();
@@ -234,7 +238,7 @@ impl ServiceUpdateArgs {
             if clears_on_rotate && has_label && !request.label_rm.contains(&label) {
                 request.label_rm.push(label);
             }
-            let dismisses_failure = self.force && found.has_failed_rollout;
+            let dismisses_failure = self.consent.force && found.has_failed_rollout;
             if request == unchanged && !dismisses_failure {
                 // Docker restarts the containers with --force. Here, it is enough that the service exists.
                 return console.line(&found.name);
@@ -298,13 +302,11 @@ impl ServiceUpdateArgs {
             request.update = self.update.applied_to(found.spec.and_then(|spec| spec.update));
         }
 
-        // Nothing may hold up a revocation.
-        let asks_nothing = self.force || !self.secret_rm.is_empty();
-        let send = async |ask| {
-            let request = v1::UpdateServiceRequest { ask, ..request.clone() };
+        let send = async |consent| {
+            let request = v1::UpdateServiceRequest { consent, ..request.clone() };
             manager.api.update_service(request).await.map_err(failure_about(&self.service))
         };
-        let changed = send_confirmed(console, asks_nothing, send).await?.into_inner();
+        let changed = send_confirmed(console, self.consent.into(), send).await?.into_inner();
         warnings.iter().for_each(|warning| console.warn(warning));
         Ok(changed)
     }
@@ -318,15 +320,11 @@ impl ServiceRollbackArgs {
     ) -> Result<(), Failure> {
         self.wait.reject_read()?;
         let mut manager = ManagerClient::connect(global).await?;
-        let send = async |ask| {
-            let request = v1::RollbackServiceRequest {
-                object: self.service.clone(),
-                ask,
-                force_window: self.force,
-            };
+        let send = async |consent| {
+            let request = v1::RollbackServiceRequest { object: self.service.clone(), consent };
             manager.api.rollback_service(request).await.map_err(failure_about(&self.service))
         };
-        let changed = send_confirmed(console, self.force, send).await?.into_inner();
+        let changed = send_confirmed(console, self.consent.into(), send).await?.into_inner();
         print_warnings(console, &changed);
         console.line(&changed.name)?;
         self.wait

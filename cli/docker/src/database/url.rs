@@ -124,7 +124,9 @@ pub(super) async fn enforce(
             session.warn(&format!("secret {secret} was rotated, because {need}"));
         }
         Some(to) if version_form(&stored, to, section) == Some(wanted) => {
-            let request = v1::RollbackSecretRequest { secret: stored.id, to, ..Default::default() };
+            let consent = Some(v1::Consent::default());
+            let request =
+                v1::RollbackSecretRequest { secret: stored.id, to, consent, ..Default::default() };
             manager.api.rollback_secret(request).await?;
             session
                 .warn(&format!("secret {secret} was rolled back to version {to}, because {need}"));

@@ -209,7 +209,7 @@ fn create(
     }
     merge(&service, &ServiceRecord::default(), &mut spec, facts);
     steps.push(PlanStep::CreateService(v1::CreateServiceRequest {
-        ask: false,
+        consent: None,
         name: service.name,
         labels: spec.labels,
         grants: spec.grants.iter().map(to_grant_input).collect(),
@@ -483,7 +483,7 @@ pub(crate) fn with_planned_windows(
         pods,
         any_node: any_node.then_some(true),
         update,
-        ask: false,
+        consent: None,
     })
 }
 

@@ -80,7 +80,7 @@ impl Keyhole {
                 pods,
                 update,
                 any_node,
-                ask: _,
+                consent: _,
             }) => {
                 let spec = Some(v1::SpecInfo {
                     any_node: any_node == Some(true),

@@ -70,10 +70,9 @@ pub(super) const COMMANDS: &[Row] = &[
     (&["keyhole secret"], &["log"], "use 'keyhole secret history NAME'"),
     (
         &["keyhole secret"],
-        &["restore", "undelete", "recover"],
+        &["undelete", "recover", "undo"],
         "to return to an earlier version: 'keyhole secret rollback NAME --to VERSION'\n\
-         a removed secret is only in backups; see 'Recover one secret from a backup' in \
-         docs/migrate/export.md",
+         to bring back a removed secret: 'keyhole secret restore NAME'",
     ),
     (&["keyhole secret", "keyhole service"], &["rename", "mv"], RENAME),
     (&["keyhole service"], &["status"], "use 'keyhole service ps SERVICE'"),

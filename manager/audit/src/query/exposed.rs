@@ -169,7 +169,12 @@ impl Exposure {
             } else {
                 Some(secret.id)
             };
-            rows.push(ExposedRow { secret: secret.name, secret_id, service, cause, versions });
+            // It may have been restored under another name, which a rotation needs.
+            let present = secret_id
+                .as_ref()
+                .and_then(|id| state.scoped_to(&query.scope).secret(id.parse().ok()?));
+            let secret = present.map_or(secret.name, |present| present.name.to_string());
+            rows.push(ExposedRow { secret, secret_id, service, cause, versions });
         }
         rows
     }

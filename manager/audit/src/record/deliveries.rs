@@ -93,6 +93,9 @@ impl<'a> Footprint<'a> {
             | Command::SetSecretLabels { .. }
             | Command::SetExpiry { .. }
             | Command::RemoveSecret { .. }
+            | Command::PurgeSecret { .. }
+            | Command::RestoreSecret { .. }
+            | Command::ForgetRemovedSecrets
             | Command::ForgetOrigin { .. }
             | Command::AskRotation { .. }
             | Command::RotateAtSource { .. }

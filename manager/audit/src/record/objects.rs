@@ -37,7 +37,8 @@ pub(super) fn action(command: &Command) -> Option<&'static str> {
         Command::RotateSecrets { .. } => "secret.rotate",
         Command::WriteTemplate(_) => "secret.template",
         Command::RollbackSecret { .. } | Command::RollbackSecrets { .. } => "secret.rollback",
-        Command::RemoveSecret { .. } => "secret.rm",
+        Command::RemoveSecret { .. } | Command::PurgeSecret { .. } => "secret.rm",
+        Command::RestoreSecret { .. } => "secret.restore",
         Command::CreateService { .. } => "service.create",
         Command::UpdateService { .. } => "service.update",
         Command::RollbackService { .. } => "service.rollback",
@@ -104,6 +105,7 @@ pub(super) fn action(command: &Command) -> Option<&'static str> {
         | Command::NoteOlderCopy { .. }
         | Command::NoteNodeStop { .. }
         | Command::ForgetExpiredNodes
+        | Command::ForgetRemovedSecrets
         | Command::WakeRollouts { .. }
         | Command::ConfirmRevocations { .. } => return None,
     })
@@ -137,7 +139,12 @@ pub(super) fn objects(state: &State, command: &Command) -> Vec<Object> {
     let service = |id| Object::Service(ServiceRef::lookup(state, id));
     match command {
         Command::Init(init) => vec![Object::Setting(init.id.to_string())],
-        Command::CreateSecret { id, name, .. } => vec![Object::Secret(SecretRef::named(*id, name))],
+        Command::CreateSecret { id, name, .. } | Command::RestoreSecret { id, name, .. } => {
+            vec![Object::Secret(SecretRef::named(*id, name))]
+        }
+        Command::PurgeSecret { id, name } => {
+            vec![Object::Secret(SecretRef::named(*id, name)), Object::Setting("purge".to_owned())]
+        }
         Command::SetSecretLabels { id, .. }
         | Command::SetExpiry { id, .. }
         | Command::ForgetOrigin { id }
@@ -274,6 +281,7 @@ pub(super) fn objects(state: &State, command: &Command) -> Vec<Object> {
         | Command::NoteOlderCopy { .. }
         | Command::NoteNodeStop { .. }
         | Command::ForgetExpiredNodes
+        | Command::ForgetRemovedSecrets
         | Command::WakeRollouts { .. }
         | Command::ConfirmRevocations { .. }
         | Command::NoteCertificate { .. } => Vec::new(),

@@ -61,6 +61,8 @@ pub(super) fn changed_routes(
             | RowKey::Rotation(_)
             | RowKey::Rollout(_)
             | RowKey::ExpiredNode(_)
+            | RowKey::RemovedSecret(_)
+            | RowKey::ArchivedVersion(_)
             | RowKey::Task(_)
             | RowKey::Operator(_)
             | RowKey::Member(_)

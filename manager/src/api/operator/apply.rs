@@ -15,11 +15,11 @@ use keyhole_wire::seal::InputPurpose;
 use tonic::Status;
 
 use super::origins::record_import;
+use super::preview;
 use super::replies::applied_items;
 use super::secrets::forbid_fallback;
 use super::write::{
-    CheckedVersions, NewVersions, WriteOptions, WritePlan, Writer, Written, mismatch_policy,
-    requested_expiry, write,
+    CheckedVersions, NewVersions, WriteOptions, WritePlan, Writer, Written, requested_expiry, write,
 };
 use super::{non_empty, templates, to_status};
 use crate::authz::{Authorized, act};
@@ -75,9 +75,9 @@ async fn apply_values(
 
     let options = WriteOptions {
         empty,
-        mismatch: mismatch_policy(request.force),
+        consent: preview::consent(request.consent),
         expires_at: requested_expiry(request.expires_at),
-        writer: if origin.is_some() { Writer::Project } else { Writer::operator(request.ask) },
+        writer: if origin.is_some() { Writer::Project } else { Writer::Operator },
         dry_run: request.dry_run,
         canary: request.trial.as_ref(),
     };

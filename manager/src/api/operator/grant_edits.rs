@@ -5,7 +5,9 @@ use std::time::Duration;
 use keyhole_domain::NodeId;
 use keyhole_proto::v1;
 use keyhole_state::Command;
-use keyhole_state::plan::grant_edits::{GrantEdit, Opener, Rereads, restricting_edits};
+use keyhole_state::plan::grant_edits::{
+    GrantEdit, Opener, Rereads, WindowFinding, restricting_edits,
+};
 use tonic::Status;
 
 use super::to_status;
@@ -16,27 +18,34 @@ use crate::node_reports::poll_nodes;
 /// A busy node may miss a poll, because it has to ask systemd.
 const MAX_POLLS: usize = 4;
 
-/// Returns the warnings. `is_forced` says whether the window of an edit needs no check.
+#[derive(Debug, Default)]
+pub(super) struct EditFindings {
+    /// The edits that are known to cut a program off.
+    pub(super) lockouts: Vec<String>,
+    pub(super) warnings: Vec<String>,
+}
+
+/// `is_forced` says whether the window of an edit needs no check.
 pub(super) async fn check(
     manager: &Manager,
     by: &AuthorizedOperator,
     command: &Command,
     is_forced: impl Fn(&GrantEdit) -> bool,
-) -> Result<Vec<String>, Status> {
+) -> Result<EditFindings, Status> {
     let way_out = match command {
         Command::RollbackService { .. } => "add --force",
         _ => {
             "add force-window=true to the grant (in Compose, 'force-window: true' beside 'window')"
         }
     };
-    let mut warnings = Vec::new();
+    let mut found = EditFindings::default();
     for edit in manager.view(by, |state| restricting_edits(state, command)) {
         let checks_window = edit.shortens_window() && !is_forced(&edit);
         if checks_window || edit.restricts_readers() {
-            warnings.extend(check_one(manager, by, &edit, checks_window.then_some(way_out)).await?);
+            check_one(manager, by, &edit, checks_window.then_some(way_out), &mut found).await?;
         }
     }
-    Ok(warnings)
+    Ok(found)
 }
 
 pub(super) fn is_forced_by(grants: &[v1::GrantInput], edit: &GrantEdit) -> bool {
@@ -49,7 +58,8 @@ async fn check_one(
     by: &AuthorizedOperator,
     edit: &GrantEdit,
     way_out: Option<&str>,
-) -> Result<Option<String>, Status> {
+    findings: &mut EditFindings,
+) -> Result<(), Status> {
     let hostname = |node: NodeId| {
         let known = manager.view(by, |state| Some(state.nodes().get(&node)?.hostname.clone()));
         known.unwrap_or_else(|| node.to_string())
@@ -80,12 +90,22 @@ async fn check_one(
                     delay: Duration::from_millis(found.delay_millis),
                     age: Duration::from_millis(found.age_millis),
                 };
-                warning = edit.check_window(&rereads, way_out).map_err(to_status)?.or(warning);
+                match edit.check_window(&rereads, way_out).map_err(to_status)? {
+                    Some(WindowFinding::CutsOff(text)) => lockout = lockout.or(Some(text)),
+                    Some(WindowFinding::MayCutOff(text)) => warning = Some(text),
+                    None => {}
+                }
             }
         }
         if silent.is_empty() {
             break;
         }
     }
-    Ok(lockout.or(warning).or_else(|| Some(edit.unanswered_warning(&hostname(*silent.first()?)))))
+    match lockout {
+        Some(text) => findings.lockouts.push(text),
+        None => findings
+            .warnings
+            .extend(warning.or_else(|| Some(edit.unanswered_warning(&hostname(*silent.first()?))))),
+    }
+    Ok(())
 }

@@ -7,9 +7,9 @@ use std::ops::Bound;
 
 use keyhole_domain::NodeId;
 use keyhole_proto::v1;
+use keyhole_state::plan::doubts::Doubt;
 use keyhole_state::plan::labels::edit_labels;
 use keyhole_state::{Availability, Command, LookupIntent, Node, NodeChange, State};
-use keyhole_wire::status::question;
 use tonic::Status;
 
 use super::{preview, to_status};
@@ -76,7 +76,10 @@ pub(super) async fn update(
             Reply::Ok((node.id, NodeChange { labels, expected: node.index, availability }))
         })?;
         let command = Command::ChangeNode { id, change };
-        Reply::Ok(((id, preview::file_loss(manager, by, [&command], request.ask)?), command))
+        let doubt =
+            if availability == Some(Availability::Drain) { Doubt::Purpose } else { Doubt::Mistake };
+        let loss = preview::file_loss(manager, by, [&command]).map(doubt);
+        Reply::Ok(((id, preview::judge(preview::consent(request.consent), &loss)?), command))
     };
     let ((id, warnings), _) = manager.propose_from_state(by, plan).await?;
     let sessions = ClusterSessions::gather_detailed(manager).await;
@@ -116,11 +119,7 @@ pub(super) async fn remove(
         expired_namesakes(state, &request.node, id)
             .or_else(|| waiting_namesake(state, id, successor))
     });
-    if let Some(doubt) = &warning
-        && request.ask
-    {
-        return Err(question(doubt.clone()));
-    }
+    let warnings = preview::judge(preview::consent(request.consent), &warning.map(Doubt::Purpose))?;
     // A node reports a task's reads before its exit, so a node with tasks may have unreported reads.
     let has_tasks = manager.view(by, |state| state.tasks_of_node(id).running().next().is_some());
     let is_in_kubernetes = manager
@@ -134,7 +133,7 @@ pub(super) async fn remove(
         id: id.to_string(),
         name: hostname,
         is_in_kubernetes,
-        warnings: Vec::from_iter(warning),
+        warnings,
         ..v1::Removed::default()
     })
 }

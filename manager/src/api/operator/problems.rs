@@ -17,6 +17,7 @@ use keyhole_wire::quorum::is_writable;
 use tonic::Status;
 
 use super::cluster_info;
+use super::leaks;
 use super::{expiries, rollouts};
 use crate::authz::AuthorizedCaller;
 use crate::clock;
@@ -210,10 +211,14 @@ async fn add_secrets(
     viewer: ProblemViewer<'_>,
     facts: &mut ProblemFacts,
 ) {
+    let mut renewed = Vec::new();
     scan_in_batches(manager, by, viewer.scope, |scoped, after| {
         let mut last = None;
         for secret in scoped.expiring_or_synced_after(after).take(LIST_PAGE_SIZE) {
             add_secret(secret, facts);
+            if secret.current > Version::FIRST {
+                renewed.push((secret.id, secret.origin.is_some()));
+            }
             last = Some(secret.id);
         }
         last
@@ -222,6 +227,14 @@ async fn add_secrets(
     for expiry in &mut facts.expiries {
         expiries::add_details(manager, by, expiry, facts.now);
         tokio::task::yield_now().await;
+    }
+    for (id, is_synced) in renewed {
+        if is_synced {
+            facts.synced_leaks.extend(leaks::returned(manager, by, id));
+        } else {
+            facts.split_pairs.extend(expiries::separate_key(manager, by, id).map(|key| [id, key]));
+        }
+        tokio::task::consume_budget().await;
     }
     if !viewer.skip_unused {
         facts.unused = unused_secrets(manager, by, viewer.scope).await;

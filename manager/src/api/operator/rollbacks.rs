@@ -1,25 +1,23 @@
 //! Makes stored versions current again, and records the verdicts on canary versions.
 
-use keyhole_domain::{SecretId, ValueKey, Version};
+use keyhole_domain::{SecretId, Version};
 use keyhole_evidence::{RemovedParty, removed_parties_knowing};
 use keyhole_proto::v1;
-use keyhole_state::plan::leaks;
 use keyhole_state::plan::rollback::{
     RollbackPlan, decided_canary, failed_target_warning, split_item_warnings,
 };
 use keyhole_state::{Command, Outcome, Rejection, State};
 use tonic::Status;
 
-use super::preview::ask_or_warn;
+use super::preview::consent;
 use super::replies::secret_changed;
 use super::secrets::find;
-use super::write::{
-    CheckedVersions, NewVersions, WriteOptions, WritePlan, Writer, Written, mismatch_policy, write,
-};
+use super::write::{CheckedVersions, NewVersions, WriteOptions, WritePlan, Written, write};
 use crate::authz::{Authorized, act};
 use crate::manager::{AppliedCommand, CommandRefusal, Manager};
 use crate::status::{invalid, rejected};
 use crate::values::EmptyValue;
+use keyhole_state::plan::doubts::Doubt;
 
 type By = Authorized<act::RollbackSecret>;
 type Reply<T> = Result<T, Status>;
@@ -36,7 +34,7 @@ pub(super) async fn rollback_one(
         return end_canary(manager, by, id, version, requested == Some(version), &request.reason)
             .await;
     }
-    let options = options(request.force, request.ask);
+    let options = options(request.consent);
     Ok(roll_back(manager, by, &[(id, requested)], options).await?.pop().unwrap_or_default())
 }
 
@@ -53,17 +51,12 @@ pub(super) async fn rollback_many(
         let (id, _) = find(manager, by, &item.secret)?;
         requested.push((id, Version::new(item.to)));
     }
-    let options = options(request.force, request.ask);
+    let options = options(request.consent);
     Ok(v1::SecretsChanged { secrets: roll_back(manager, by, &requested, options).await? })
 }
 
-fn options(force: bool, ask: bool) -> WriteOptions<'static> {
-    WriteOptions {
-        empty: EmptyValue::Allowed,
-        mismatch: mismatch_policy(force),
-        writer: Writer::operator(ask),
-        ..WriteOptions::default()
-    }
+fn options(given: Option<v1::Consent>) -> WriteOptions<'static> {
+    WriteOptions { empty: EmptyValue::Allowed, consent: consent(given), ..WriteOptions::default() }
 }
 
 async fn roll_back(
@@ -76,22 +69,16 @@ async fn roll_back(
         let plan = manager
             .view(by, |state| RollbackPlan::new(state, requested))
             .map_err(|e| rejected(&e))?;
-        let mut all_doubts = Vec::new();
         for item in &plan.items {
             versions.restore(item)?;
             let warnings =
                 manager.view(by, |state| exposure_warnings(state, item.id, item.version));
             versions.warn(item.id, warnings);
-            let doubts: Vec<_> = manager.view(by, |state| {
-                let target = ValueKey { secret: item.id, version: item.version };
-                let is_implicit = requested.contains(&(item.id, None));
-                let failure = if is_implicit { failed_target_warning(state, item) } else { None };
-                leaks::rollback_warning(state, target).into_iter().chain(failure).collect()
-            });
-            all_doubts.extend(doubts.clone());
-            versions.warn(item.id, doubts);
+            if requested.contains(&(item.id, None)) {
+                let failure = manager.view(by, |state| failed_target_warning(state, item));
+                versions.doubt(item.id, failure.map(Doubt::Mistake));
+            }
         }
-        ask_or_warn(all_doubts, options.writer == Writer::Person)?;
         for (id, text) in manager.read_scoped(by, |scoped| split_item_warnings(scoped, &plan.items))
         {
             versions.warn(id, [text]);

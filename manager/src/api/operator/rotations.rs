@@ -9,7 +9,7 @@ use std::time::Duration;
 use keyhole_domain::{SecretId, SecretName, ValueKey, Version};
 use keyhole_proto::v1;
 use keyhole_proto::v1::rotate_at_source_request::{Begin, Deliver, End, Ended, Step};
-use keyhole_state::plan::key_pairs::MismatchPolicy;
+use keyhole_state::plan::doubts::Consent;
 use keyhole_state::plan::rotator_run::{format_run, parse_run};
 use keyhole_state::{
     Command, Credential, CredentialStatus, LookupIntent, RotateItem, Rotation, ScopedState, Secret,
@@ -275,7 +275,7 @@ async fn deliver(
     let run = manager.view(by, |state| parse_run(state, &delivery.run)).map_err(to_status)?;
     let options = WriteOptions {
         // Nobody could add `--force`, and the other half may have a source of its own.
-        mismatch: MismatchPolicy::Hold,
+        consent: Consent { is_piecewise: true, ..Consent::default() },
         expires_at: requested_expiry(delivery.expires_at),
         writer: Writer::Rotator,
         ..WriteOptions::default()

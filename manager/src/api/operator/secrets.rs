@@ -4,34 +4,29 @@
 //! plaintext only in locked memory, until it is sealed for the Raft log.
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::time::{Duration, Instant};
 
 use keyhole_domain::{SecretId, SecretName, ValueKey};
 use keyhole_evidence::Change;
 use keyhole_proto::v1;
 use keyhole_state::plan::labels::edit_labels;
 use keyhole_state::plan::leaks;
-use keyhole_state::plan::secret_removal::{explain_rejection, next_previous_spec};
-use keyhole_state::{Command, LookupIntent, Rejection, Revocation, ScopedState, Secret, State};
+use keyhole_state::{Command, LookupIntent, ScopedState, Secret, State};
 use keyhole_wire::seal::InputPurpose;
 use tonic::Status;
 
+use super::preview;
 use super::replies::secret_changed;
 use super::to_status;
 use super::write::{
-    CheckedVersions, NewVersions, WriteOptions, WritePlan, Writer, Written, mismatch_policy,
-    requested_expiry, write,
+    CheckedVersions, NewVersions, WriteOptions, WritePlan, Written, requested_expiry, write,
 };
 use crate::authz::{Authorized, AuthorizedOperator, act};
 use crate::codec::revision_out;
 use crate::labels;
-use crate::manager::{CommandRefusal, LIST_PAGE_SIZE, MAX_PROPOSE_ATTEMPTS, Manager};
+use crate::manager::{LIST_PAGE_SIZE, Manager};
 use crate::rollouts::sanitize;
 use crate::status::{invalid, rejected};
 use crate::values::{EmptyValue, input_opener, open_sent, written_value};
-
-/// A grant is often removed just before its secret, so connected nodes get this long to confirm that.
-const CONFIRMATION_TIMEOUT: Duration = Duration::from_secs(1);
 
 type Reply<T> = Result<T, Status>;
 
@@ -60,7 +55,7 @@ pub(super) async fn create(
     let options = WriteOptions {
         empty: EmptyValue::policy(request.allow_empty),
         expires_at: requested_expiry(request.expires_at),
-        writer: Writer::operator(request.ask),
+        consent: preview::consent(request.consent),
         ..WriteOptions::default()
     };
     let mut plan = |versions: &mut NewVersions<'_>, _: &Written| {
@@ -83,11 +78,10 @@ pub(super) async fn rotate(
     }
     let options = WriteOptions {
         empty: EmptyValue::policy(request.allow_empty),
-        mismatch: mismatch_policy(request.force),
         expires_at: requested_expiry(request.expires_at),
-        writer: Writer::operator(request.ask),
-        dry_run: false,
+        consent: preview::consent(request.consent),
         canary: request.trial.as_ref(),
+        ..WriteOptions::default()
     };
     let mut plan = |versions: &mut NewVersions<'_>, _: &Written| {
         let keys = manager.read_scoped(by, |scoped| next_versions(scoped, &request))?;
@@ -199,83 +193,6 @@ async fn update_settings(
         })
         .await?;
     secret_changed(manager, by, &applied)
-}
-
-pub(super) async fn remove(
-    manager: &Manager,
-    by: &Authorized<act::RemoveSecret>,
-    request: v1::RemoveSecretRequest,
-) -> Reply<v1::Removed> {
-    let (id, name) = find(manager, by, &request.secret)?;
-    let services =
-        if request.forget_previous { forget_previous(manager, by, id).await? } else { Vec::new() };
-    match manager.propose(by, Command::RemoveSecret { id }).await {
-        Ok(_) => {
-            let warnings = Vec::from_iter(revocation_warning(manager, by, id, &name).await);
-            Ok(v1::Removed {
-                id: id.to_string(),
-                name,
-                services,
-                warnings,
-                ..v1::Removed::default()
-            })
-        }
-        Err(CommandRefusal::Rejected(rejection)) => Err(to_status(
-            manager.read_scoped(by, |scoped| explain_rejection(scoped, id, rejection)),
-        )),
-        Err(refusal) => Err(refusal.into()),
-    }
-}
-
-/// The warning for a removed secret that nodes may still serve.
-async fn revocation_warning(
-    manager: &Manager,
-    by: &AuthorizedOperator,
-    secret: SecretId,
-    name: &str,
-) -> Option<String> {
-    let deadline = Instant::now() + CONFIRMATION_TIMEOUT;
-    loop {
-        let (index, hostname) = manager.view(by, |state| {
-            let node = state.nodes().values().find(|node| {
-                node.revocations.iter().flat_map(Revocation::pending_secrets).any(|id| id == secret)
-            })?;
-            Some((state.index(), node.hostname.clone()))
-        })?;
-        let time_left = deadline.saturating_duration_since(Instant::now());
-        if time_left.is_zero() || !manager.wait_applied(by, index + 1, time_left).await {
-            return Some(format!(
-                "node {hostname} has not confirmed the revocation of {name}, and may still serve \
-                 it; treat the value as in use, and see 'keyhole status'"
-            ));
-        }
-    }
-}
-
-/// Makes the previous specs forget a secret that no present spec grants, so that the secret can be
-/// removed. Returns the names of the services that can no longer be rolled back.
-async fn forget_previous(
-    manager: &Manager,
-    by: &Authorized<act::RemoveSecret>,
-    secret: SecretId,
-) -> Reply<Vec<String>> {
-    let mut names = Vec::new();
-    let mut attempt = 1;
-    while let Some((name, update)) =
-        manager.read_scoped(by, |scoped| next_previous_spec(scoped, secret))
-    {
-        match manager.propose(by, update).await {
-            Ok(_) => names.push(name.to_string()),
-            // Somebody else has changed the service. The secret may have to stay now.
-            Err(CommandRefusal::Rejected(Rejection::OutOfSequence { .. }))
-                if attempt < MAX_PROPOSE_ATTEMPTS =>
-            {
-                attempt += 1;
-            }
-            Err(refusal) => return Err(refusal.into()),
-        }
-    }
-    Ok(names)
 }
 
 pub(super) async fn list(

@@ -11,12 +11,14 @@ use keyhole_state::plan::grant_edits::GrantEdit;
 use tonic::Status;
 
 use super::fields::{FieldPlan, plan_field, with_fields};
+use super::grant_edits::EditFindings;
 use super::services::service_args;
 use super::{grant_edits, non_empty, preview};
 use crate::authz::{Authorized, act};
 use crate::codec::revision_out;
 use crate::manager::{Manager, entropy};
 use crate::status::invalid;
+use keyhole_state::plan::doubts::Doubt;
 
 type By = Authorized<act::ApplyServices>;
 
@@ -46,17 +48,29 @@ pub(super) async fn apply(
     let is_done = request.dry_run || changes.is_empty();
     let command = Command::ApplyServices { changes };
     manager.check_batch(by, vec![command.clone()])?;
+    let consent = preview::consent(request.consent);
     let is_forced = |edit: &GrantEdit| {
         let service = request.services.iter().find(|found| found.name == edit.service.as_str());
-        service.is_some_and(|service| grant_edits::is_forced_by(&service.grants, edit))
+        consent.force
+            || service.is_some_and(|service| grant_edits::is_forced_by(&service.grants, edit))
     };
-    let mut warnings = grant_edits::check(manager, by, &command, is_forced).await?;
-    let mut doubts = preview::leaked_pins(manager, by, &command);
-    doubts.extend(preview::split_pairs(manager, by, &command)?);
-    let losses = preview::file_loss(manager, by, [&command], false)?;
-    let condition = if request.dry_run { "without --dry-run, " } else { "" };
-    doubts.extend(losses.iter().map(|loss| format!("{condition}{loss}")));
-    warnings.extend(preview::ask_or_warn(doubts, request.ask && !is_done)?);
+    let EditFindings { lockouts, mut warnings } =
+        grant_edits::check(manager, by, &command, is_forced).await?;
+    let mut doubts = preview::leaked_pins(manager, by, &command)?;
+    let mistakes = lockouts
+        .into_iter()
+        .chain(preview::split_pairs(manager, by, &command)?)
+        .chain(preview::file_loss(manager, by, [&command]));
+    doubts.extend(mistakes.map(Doubt::Mistake));
+    match preview::judge(consent, &doubts) {
+        // A dry run is there to show the difference.
+        Err(_) if request.dry_run => warnings.extend(
+            doubts
+                .iter()
+                .map(|doubt| format!("without --dry-run, this is refused: {}", doubt.text())),
+        ),
+        judged => warnings.extend(judged?),
+    }
     if is_done {
         return Ok(reply(diffs, field_warnings, warnings));
     }

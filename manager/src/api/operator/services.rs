@@ -5,10 +5,11 @@
 
 use std::collections::BTreeSet;
 
-use keyhole_domain::{FileMode, ServiceId, ServiceName, Version};
+use keyhole_domain::{DOCKER_RECORD_LABEL, FileMode, ServiceId, ServiceName, Version};
 use keyhole_proto::v1;
 use keyhole_rollout::PROGRESS_TIMEOUT;
 use keyhole_state::plan::PlanError;
+use keyhole_state::plan::doubts::{Consent, Doubt};
 use keyhole_state::plan::placement::place_new;
 use keyhole_state::plan::service_spec::{GrantArgs, ServiceArgs, UpdateArgs, check_on_rotate};
 use keyhole_state::plan::service_warnings::constraint_warnings;
@@ -19,6 +20,7 @@ use keyhole_wire::records::{update_config, update_config_record};
 use tonic::Status;
 
 use super::fields::with_fields;
+use super::grant_edits::EditFindings;
 use super::{grant_edits, non_empty, preview, to_status};
 use crate::authz::{Authorized, AuthorizedCaller, AuthorizedOperator, act};
 use crate::clock;
@@ -45,8 +47,8 @@ pub(super) async fn create(
         let added =
             manager.view(by, |state| place_new(state, &name, &mut spec)).map_err(to_status)?;
         let command = Command::CreateService { id, name, spec };
-        let leaks = preview::leaked_pins(manager, by, &command);
-        let mut warnings = preview::ask_or_warn(leaks, request.ask)?;
+        let leaks = preview::leaked_pins(manager, by, &command)?;
+        let mut warnings = preview::judge(preview::consent(request.consent), &leaks)?;
         warnings.extend(preview::split_pairs(manager, by, &command)?);
         let applied = manager.propose(by, command).await?;
         let mut changed = service_changed(manager, by, &applied, id)?;
@@ -62,6 +64,13 @@ pub(super) async fn update(
     request: v1::UpdateServiceRequest,
 ) -> Reply<v1::ServiceChanged> {
     check_on_rotate(&request.label_add).map_err(to_status)?;
+    // Docker replaces the containers, and nothing may hold up a revocation.
+    let is_deployment = request.keep_running || request.label_add.contains_key(DOCKER_RECORD_LABEL);
+    let is_purpose = is_deployment
+        || request.secret_rm.len() > request.secret_add.len()
+        || !request.pods_rm.is_empty();
+    let doubt = if is_purpose { Doubt::Purpose } else { Doubt::Mistake };
+    let consent = Consent { is_interactive: false, ..preview::consent(request.consent) };
     let update = async |secret_add: Vec<v1::GrantInput>| {
         let args = update_args(&request, &secret_add);
         let plan = || {
@@ -70,26 +79,36 @@ pub(super) async fn update(
                 let warnings = args.ambiguous_removals(scoped, service);
                 Ok((service.id, args.command(scoped, service)?, warnings))
             });
-            let (id, command, mut warnings) = planned.map_err(to_status)?;
-            let mut doubts = preview::leaked_pins(manager, by, &command);
+            let (id, command, warnings) = planned.map_err(to_status)?;
+            let mut doubts = preview::leaked_pins(manager, by, &command)?;
             if !request.is_loss_expected {
-                doubts.extend(preview::file_loss(manager, by, [&command], false)?);
+                doubts.extend(preview::file_loss(manager, by, [&command]).map(doubt));
             }
             if !secret_add.is_empty() {
-                doubts.extend(preview::split_pairs(manager, by, &command)?);
+                doubts.extend(preview::split_pairs(manager, by, &command)?.into_iter().map(doubt));
             }
-            warnings.extend(preview::ask_or_warn(doubts, request.ask)?);
-            Reply::Ok(((id, warnings), command))
+            Reply::Ok((id, command, warnings, doubts))
         };
-        let mut warnings = Vec::new();
+        let mut found = EditFindings::default();
         let open_mode = u32::from(FileMode::DEFAULT.bits());
         if secret_add.iter().any(|grant| grant.window() > 0 || grant.mode != open_mode) {
-            let (_, command) = plan()?;
-            let is_forced = |edit: &_| grant_edits::is_forced_by(&secret_add, edit);
-            warnings = grant_edits::check(manager, by, &command, is_forced).await?;
+            let (_, command, ..) = plan()?;
+            let is_forced =
+                |edit: &_| consent.force || grant_edits::is_forced_by(&secret_add, edit);
+            found = grant_edits::check(manager, by, &command, is_forced).await?;
         }
-        let ((id, losses), applied) = manager.propose_from_state(by, plan).await?;
-        warnings.extend(losses);
+        let judged_plan = || {
+            let (id, command, mut warnings, mut doubts) = plan()?;
+            doubts.extend(found.lockouts.iter().cloned().map(doubt));
+            if !doubts.is_empty() {
+                // Nobody is asked about a change that they may not make.
+                manager.check_batch(by, vec![command.clone()])?;
+            }
+            warnings.extend(preview::judge(consent, &doubts)?);
+            Reply::Ok(((id, warnings), command))
+        };
+        let ((id, mut warnings), applied) = manager.propose_from_state(by, judged_plan).await?;
+        warnings.extend(found.warnings);
         Ok(add_warnings((service_changed(manager, by, &applied, id)?, warnings)))
     };
     with_fields(manager, by, &request.secret_add, update).await.map(add_warnings)
@@ -109,10 +128,14 @@ pub(super) async fn rollback(
 ) -> Reply<v1::ServiceChanged> {
     let (id, _) = find(manager, by, &request.object)?;
     let command = Command::RollbackService { id };
-    let mut warnings = grant_edits::check(manager, by, &command, |_| request.force_window).await?;
-    let mut doubts = preview::leaked_pins(manager, by, &command);
-    doubts.extend(preview::file_loss(manager, by, [&command], false)?);
-    warnings.extend(preview::ask_or_warn(doubts, request.ask)?);
+    manager.check_batch(by, vec![command.clone()])?;
+    let consent = preview::consent(request.consent);
+    let EditFindings { lockouts, mut warnings } =
+        grant_edits::check(manager, by, &command, |_| consent.force).await?;
+    let mut doubts = preview::leaked_pins(manager, by, &command)?;
+    let losses = lockouts.into_iter().chain(preview::file_loss(manager, by, [&command]));
+    doubts.extend(losses.map(Doubt::Mistake));
+    warnings.extend(preview::judge(consent, &doubts)?);
     let applied = manager.propose(by, command).await?;
     Ok(add_warnings((service_changed(manager, by, &applied, id)?, warnings)))
 }
@@ -135,11 +158,12 @@ pub(super) async fn remove(
     let found = request.ask_about.iter().filter_map(|text| find(manager, by, text).ok());
     let ids = BTreeSet::from_iter(found.map(|(id, _)| id));
     let removals = Vec::from_iter(ids.into_iter().map(|id| Command::RemoveService { id }));
-    preview::file_loss(manager, by, &removals, true)?;
+    let person = Consent { is_interactive: true, ..Consent::default() };
+    preview::judge(person, &preview::file_loss(manager, by, &removals).map(Doubt::Purpose))?;
 
     let (id, name) = find(manager, by, &request.object)?;
     let command = Command::RemoveService { id };
-    let warnings = preview::file_loss(manager, by, [&command], false)?;
+    let warnings = Vec::from_iter(preview::file_loss(manager, by, [&command]));
     manager.propose(by, command).await?;
     Ok(v1::Removed { id: id.to_string(), name, warnings, ..v1::Removed::default() })
 }

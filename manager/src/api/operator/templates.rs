@@ -57,7 +57,11 @@ pub(super) async fn apply(
         }
         Ok(WritePlan { independent, last: None, findings: versions.finish()?.findings })
     };
-    let options = WriteOptions { dry_run: request.dry_run, ..WriteOptions::default() };
+    let options = WriteOptions {
+        dry_run: request.dry_run,
+        consent: super::preview::consent(request.consent),
+        ..WriteOptions::default()
+    };
     let written = write(manager, by, options, &mut plan).await?;
     Ok(applied_items(replies, written.secrets, written.report))
 }
@@ -159,6 +163,30 @@ fn changed(id: SecretId, name: &SecretName, version: Version) -> v1::SecretChang
         version: version.get(),
         ..Default::default()
     }
+}
+
+/// Renders a removed secret from the present values of its inputs. `None` if it has no template.
+pub(super) fn render_removed(
+    manager: &Manager,
+    by: &AuthorizedOperator,
+    secret: &Secret,
+    name: &SecretName,
+) -> Reply<Option<NewTemplate>> {
+    let found = manager.read_scoped(by, |scoped| {
+        let (text, inputs) = scoped.state.removed_template(secret.id)?;
+        let current = |id| TemplateInput::current(scoped, scoped.secret(id)?);
+        Some((text.clone(), inputs.into_iter().map(current).collect::<Option<Vec<_>>>()))
+    });
+    let Some((text, inputs)) = found else { return Ok(None) };
+    let inputs = inputs.ok_or_else(|| {
+        Status::failed_precondition(format!(
+            "{} is made from a secret that is removed or outside your scope; restore that first",
+            secret.name
+        ))
+    })?;
+    let text = open_template(manager, by, secret.id, &text)?;
+    let (new, _) = new_template(manager, by, name.clone(), Some(secret), inputs, &text, None)?;
+    Ok(Some(NewTemplate { labels: secret.labels.clone(), ..new }))
 }
 
 /// Renders and seals a template. Also returns the warnings about it.

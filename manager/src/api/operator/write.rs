@@ -11,17 +11,16 @@ mod new_versions;
 use futures::future::join_all;
 use keyhole_domain::{Timestamp, ValueKey};
 use keyhole_proto::v1;
-use keyhole_state::plan::key_pairs::MismatchPolicy;
+use keyhole_state::plan::doubts::Consent;
 use keyhole_state::plan::write::{canary_warnings, lost_race, planned_versions};
 use keyhole_state::{Command, Rejection, State};
-use keyhole_wire::status::question;
 use tonic::Status;
 
 use new_versions::Findings;
 pub(super) use new_versions::{CheckedVersions, NewVersions};
 
-use super::canaries;
 use super::replies::{WriteReport, secrets_changed};
+use super::{canaries, preview};
 use crate::authz::AuthorizedOperator;
 use crate::manager::{AppliedCommand, CommandRefusal, MAX_PROPOSE_ATTEMPTS, Manager};
 use crate::status::internal;
@@ -35,7 +34,7 @@ const CONCURRENT_COMMANDS: usize = 256;
 #[derive(Debug, Clone, Copy, Default)]
 pub(super) struct WriteOptions<'a> {
     pub(super) empty: EmptyValue,
-    pub(super) mismatch: MismatchPolicy,
+    pub(super) consent: Consent,
     /// Overrides the dates in certificates.
     pub(super) expires_at: Option<Timestamp>,
     pub(super) writer: Writer,
@@ -46,25 +45,11 @@ pub(super) struct WriteOptions<'a> {
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
 pub(super) enum Writer {
     #[default]
-    Script,
-    /// Somebody at a terminal, who can answer a question.
-    Person,
+    Operator,
     /// `keyhole docker compose up`, which is about to start the containers.
     Project,
     /// Its role may write values, but no labels.
     Rotator,
-}
-
-impl Writer {
-    /// From a request's field `ask`.
-    pub(super) fn operator(can_answer: bool) -> Self {
-        if can_answer { Self::Person } else { Self::Script }
-    }
-}
-
-/// The policy for a request's field `force`.
-pub(super) fn mismatch_policy(force: bool) -> MismatchPolicy {
-    if force { MismatchPolicy::Force } else { MismatchPolicy::Refuse }
 }
 
 /// Converts a request's field `expires_at`.
@@ -155,7 +140,7 @@ impl Writing<'_> {
         let Self { manager, by, options, .. } = *self;
         let WritePlan { independent, last, findings } =
             planner(&mut NewVersions::new(manager, by, options)?, &self.written)?;
-        let Findings { report, expired } = findings;
+        let Findings { report, doubts } = findings;
         self.written.report = report;
 
         let count = independent.len();
@@ -166,6 +151,7 @@ impl Writing<'_> {
                 .check_batch(by, commands)
                 .map_err(|refusal| AttemptError::refused(refusal, is_batch))?;
         }
+        preview::judge(options.consent, &doubts)?;
         self.warn_of_canaries(&commands);
         if options.dry_run {
             self.preview(&commands);
@@ -174,11 +160,6 @@ impl Writing<'_> {
         let mut last = commands.split_off(count).pop();
         if let Some(rotation) = last.take() {
             last = Some(canaries::wrap_in_canary(manager, by, rotation, options.canary).await?);
-        }
-        if let Some(text) = expired
-            && options.writer == Writer::Person
-        {
-            return Err(question(text).into());
         }
 
         self.propose_all(commands).await?;

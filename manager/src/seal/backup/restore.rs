@@ -59,6 +59,7 @@ impl<R: Read> BackupReader<R> {
                 ValueKey { secret: template.secret, version: Version::TEMPLATE },
                 &mut template.text,
             ),
+            Row::ArchivedVersion(version) => (version.key, &mut version.stored.value),
             _ => return Ok(()),
         };
         let old = self

@@ -1,5 +1,4 @@
-//! Finds the edits of a grant that would cut a running program off from its file. Such a window is
-//! refused, and such an owner or mode gets a warning.
+//! Finds the edits of a grant that would cut a running program off from its file.
 
 use std::collections::BTreeSet;
 use std::time::Duration;
@@ -44,6 +43,13 @@ pub struct Opener<'a> {
     pub program: &'a str,
     pub uid: u32,
     pub groups: &'a [u32],
+}
+
+#[derive(Debug)]
+pub enum WindowFinding {
+    CutsOff(String),
+    /// The program has not yet run for longer than the window.
+    MayCutOff(String),
 }
 
 pub fn restricting_edits(state: &State, command: &Command) -> Vec<GrantEdit> {
@@ -94,7 +100,7 @@ impl GrantEdit {
         restricts_readers(&self.grant, &self.wanted)
     }
 
-    /// Returns a warning if the new owner and mode lock this user out.
+    /// Says so if the new owner and mode lock this user out.
     pub fn check_opener(&self, opener: &Opener<'_>) -> Option<String> {
         let GrantRequest { target, uid, gid, mode, .. } = &self.wanted;
         let Opener { hostname, program, uid: user, groups } = *opener;
@@ -114,13 +120,13 @@ impl GrantEdit {
         })
     }
 
-    /// Returns a warning if the program has not yet run for longer than the window.
+    /// Fails if a file gets its first window, and the program reads it later than that.
     /// `way_out` says how to skip this check.
     pub fn check_window(
         &self,
         rereads: &Rereads<'_>,
         way_out: &str,
-    ) -> Result<Option<String>, PlanError> {
+    ) -> Result<Option<WindowFinding>, PlanError> {
         let Self { service, wanted: GrantRequest { target, window: length, .. }, .. } = self;
         let Rereads { hostname, program, delay, age } = *rereads;
         let seen = format!(
@@ -129,9 +135,9 @@ impl GrantEdit {
         );
         // An operator may have opened the old window for these reads, so this is no proof.
         if delay > length.duration() && self.grant.window.is_on() {
-            return Ok(Some(format!(
-                "{seen}, so window={length} cuts it off; to undo this: keyhole service rollback {service}"
-            )));
+            return Ok(Some(WindowFinding::CutsOff(format!(
+                "{seen}, so window={length} cuts it off"
+            ))));
         }
         if delay > length.duration() {
             return Err(PlanError::FailedPrecondition(format!(
@@ -140,7 +146,9 @@ impl GrantEdit {
             )));
         }
         Ok((delay > USUAL_START && age < ONGOING_PERIOD).then(|| {
-            format!("{seen}; unless it is still starting, window={length} will cut it off")
+            WindowFinding::MayCutOff(format!(
+                "{seen}; unless it is still starting, window={length} will cut it off"
+            ))
         }))
     }
 

@@ -8,7 +8,6 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use keyhole_domain::{SecretId, ValueKey, Version};
 
-use super::PlanError;
 use crate::{Mismatch, ScopedState, State};
 
 /// The public keys in a value, each as a SubjectPublicKeyInfo.
@@ -50,21 +49,19 @@ impl PublicKeys {
 }
 
 /// What a write does about a pair that it breaks.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum MismatchPolicy {
-    /// It fails if no second write could repair the pair. Otherwise, as [`Self::Hold`].
-    #[default]
-    Refuse,
-    /// It succeeds, but no program is notified until the pair matches.
+    /// No program is notified until the pair matches.
     Hold,
-    /// It succeeds, and programs are notified.
+    /// Programs are notified, unless this is the first half of a renewal.
     Force,
 }
 
 /// The pairs that are broken after a write, or that cannot be checked.
 #[derive(Debug, Default)]
 pub struct PairFindings {
-    /// Each with a secret of the write.
+    /// The pairs that a new version breaks, or leaves broken. Each comes with a secret of the write.
+    pub broken: Vec<(SecretId, String)>,
     pub warnings: Vec<(SecretId, String)>,
     /// Empty below cluster level 3.
     pub mismatches: Vec<Mismatch>,
@@ -124,11 +121,7 @@ impl KeyPairs {
         self.before.insert(id, keys);
     }
 
-    pub fn check(
-        &self,
-        scoped: ScopedState<'_>,
-        policy: MismatchPolicy,
-    ) -> Result<PairFindings, PlanError> {
+    pub fn check(&self, scoped: ScopedState<'_>, policy: MismatchPolicy) -> PairFindings {
         let mut findings = PairFindings::default();
         let mut undecided = self.unpaired_unreadable_keys();
         for pair @ [certificate, key] in self.pairs() {
@@ -147,20 +140,22 @@ impl KeyPairs {
                 continue;
             }
 
-            if policy == MismatchPolicy::Refuse {
-                self.refuse_unless_repairable(scoped, pair, [certificate_half, key_half])?;
+            let found = (self.written_half(pair), self.describe_break(scoped, pair));
+            let changed = pair.iter().filter(|id| self.versions.contains_key(id)).count();
+            if changed == 0 {
+                findings.warnings.push(found)
+            } else {
+                findings.broken.push(found)
             }
-            let advice =
-                if certificate == key { "replace both" } else { "rotate the other secret too" };
-            let text =
-                format!("{} no longer match, so TLS will fail; {advice}", describe(scoped, pair));
-            findings.warnings.push((self.written_half(pair), text));
+
             // If a half stops being a certificate or a key on purpose, the pair is forgotten.
             let is_dissolved =
                 self.after.get(&certificate).is_some_and(|new| !new.has_certificate())
                     || self.after.get(&key).is_some_and(|new| new.from_private_key.is_none());
-            if policy == MismatchPolicy::Refuse || !is_dissolved {
-                let is_forced = policy == MismatchPolicy::Force;
+            if !is_dissolved {
+                let is_first_half = !pair.iter().all(|id| self.after.contains_key(id))
+                    && !self.recorded.iter().any(|known| pair.iter().all(|id| known.involves(*id)));
+                let is_forced = policy == MismatchPolicy::Force && !is_first_half;
                 findings.mismatches.extend(self.record(scoped.state, pair, is_forced));
             }
         }
@@ -171,7 +166,7 @@ impl KeyPairs {
             );
             findings.warnings.push((self.written_half([certificate, key]), text));
         }
-        Ok(findings)
+        findings
     }
 
     /// The keys that a secret has after the write.
@@ -231,36 +226,28 @@ impl KeyPairs {
         guesses
     }
 
-    /// Fails unless a second write, of the other half, could complete the pair.
-    fn refuse_unless_repairable(
+    fn describe_break(
         &self,
         scoped: ScopedState<'_>,
         pair @ [certificate, key]: [SecretId; 2],
-        halves: [&PublicKeys; 2],
-    ) -> Result<(), PlanError> {
-        // The two files may also have been swapped.
-        let replaces_both = pair.iter().all(|id| self.after.contains_key(id))
-            && halves.iter().any(|keys| keys.has_certificate())
-            && halves.iter().any(|keys| keys.from_private_key.is_some());
-        let loses_certificate = certificate != key
-            && self
-                .after
-                .get(&certificate)
-                .is_some_and(|new| !new.may_have_certificate() && new.from_private_key.is_none());
-        let refusal = if replaces_both {
+    ) -> String {
+        let [certificate_name, key_name] = pair.map(|id| name(scoped, id));
+        let is_written = |id| self.after.contains_key(id);
+        let lacks =
+            |id, has: fn(&PublicKeys) -> bool| self.after.get(&id).is_some_and(|new| !has(new));
+        if lacks(certificate, PublicKeys::may_have_certificate) {
+            format!("the new value of {certificate_name} has no certificate, so TLS will fail")
+        } else if lacks(key, PublicKeys::may_have_key) {
+            format!("the new value of {key_name} has no private key, so TLS will fail")
+        } else if pair.iter().all(is_written) {
+            format!("{} do not match, so TLS will fail", describe(scoped, pair))
+        } else {
             format!(
-                "{} would no longer match, so nothing was changed; check the files, or add --force",
+                "{} no longer match, so TLS will fail; change both in one command, as in 'keyhole secret \
+                 apply {certificate_name}=FILE {key_name}=FILE'",
                 describe(scoped, pair)
             )
-        } else if loses_certificate {
-            format!(
-                "the new value of {} has no certificate, so nothing was changed; check the file, or add --force",
-                name(scoped, certificate)
-            )
-        } else {
-            return Ok(());
-        };
-        Err(PlanError::FailedPrecondition(refusal))
+        }
     }
 
     /// A pair that is already recorded keeps its last matching versions.
@@ -347,7 +334,7 @@ mod tests {
         before: [&str; 2],
         after: [&str; 2],
         policy: MismatchPolicy,
-    ) -> Result<PairFindings, PlanError> {
+    ) -> PairFindings {
         let state = &cluster.state;
         let written = || (0..2).filter(|half| after[*half] != "-");
         let versions = written().map(|half| (ids[half], cluster.next_version(ids[half]).version));
@@ -369,42 +356,40 @@ mod tests {
 
     #[test]
     fn each_change_of_a_pair_has_its_outcome() {
-        use MismatchPolicy::{Force, Hold, Refuse};
+        use MismatchPolicy::{Force, Hold};
         let (cluster, ids) = cluster();
         let pair = ["c1", "k1"];
         for (before, after, policy, expected) in [
-            (pair, ["c2", "k2"], Refuse, "silent"),
-            (pair, ["c1", "-"], Refuse, "silent"),
-            (["c1", "k2"], ["c3", "k4"], Refuse, "silent"),
-            (pair, ["c2", "-"], Refuse, "held"),
-            (pair, ["-", "damaged"], Refuse, "held"),
-            (pair, ["c2", "k3"], Refuse, "refused"),
-            (pair, ["k2", "c2"], Refuse, "refused"),
-            (pair, ["damaged", "-"], Refuse, "refused"),
-            (pair, ["damaged", "?"], Refuse, "refused"),
-            (["c1+k1", ""], ["c2+k3", "-"], Refuse, "refused"),
+            (pair, ["c2", "k2"], Hold, "silent"),
+            (pair, ["c1", "-"], Hold, "silent"),
+            (["c1", "k2"], ["c3", "k4"], Hold, "silent"),
+            (pair, ["c2", "-"], Hold, "held"),
+            (pair, ["-", "damaged"], Hold, "forgotten"),
+            (pair, ["k2", "c2"], Hold, "forgotten"),
+            (pair, ["damaged", "-"], Hold, "forgotten"),
+            (pair, ["damaged", "?"], Hold, "forgotten"),
+            (["c1+k1", ""], ["c2+k3", "-"], Hold, "held"),
             (pair, ["c2", "k3"], Hold, "held"),
             (pair, ["c2", "k3"], Force, "forced"),
+            (pair, ["c2", "-"], Force, "held"),
             (pair, ["text", "-"], Force, "forgotten"),
-            (pair, ["c2", "?"], Refuse, "undecided"),
-            (pair, ["-", "?"], Refuse, "undecided"),
-            (pair, ["p", "-"], Refuse, "undecided"),
-            (["c1", "?"], ["c2", "-"], Refuse, "undecided"),
-            (["c1", "?"], ["-", "?"], Refuse, "undecided"),
-            (["c1+?", ""], ["c2+?", "-"], Refuse, "undecided"),
-            (["", "?"], ["-", "?"], Refuse, "silent"),
-            (["p", ""], ["p", "-"], Refuse, "silent"),
+            (pair, ["c2", "?"], Hold, "undecided"),
+            (pair, ["-", "?"], Hold, "undecided"),
+            (pair, ["p", "-"], Hold, "undecided"),
+            (["c1", "?"], ["c2", "-"], Hold, "undecided"),
+            (["c1", "?"], ["-", "?"], Hold, "undecided"),
+            (["c1+?", ""], ["c2+?", "-"], Hold, "undecided"),
+            (["", "?"], ["-", "?"], Hold, "silent"),
+            (["p", ""], ["p", "-"], Hold, "silent"),
         ] {
-            let outcome = match check(&cluster, ids, before, after, policy) {
-                Err(_) => "refused",
-                Ok(found) => match (&found.warnings[..], &found.mismatches[..]) {
-                    ([], []) => "silent",
-                    ([(_, text)], []) if text.starts_with("cannot check") => "undecided",
-                    ([_], []) => "forgotten",
-                    ([_], [Mismatch { is_forced: false, .. }]) => "held",
-                    ([_], [Mismatch { is_forced: true, .. }]) => "forced",
-                    _ => panic!("{found:?}"),
-                },
+            let found = check(&cluster, ids, before, after, policy);
+            let outcome = match (&found.broken[..], &found.warnings[..], &found.mismatches[..]) {
+                ([], [], []) => "silent",
+                ([], [(_, text)], []) if text.starts_with("cannot check") => "undecided",
+                ([_], [], []) => "forgotten",
+                ([_], [], [Mismatch { is_forced: false, .. }]) => "held",
+                ([_], [], [Mismatch { is_forced: true, .. }]) => "forced",
+                _ => panic!("{found:?}"),
             };
             assert_eq!(outcome, expected, "{before:?} to {after:?}, {policy:?}");
         }
@@ -413,12 +398,11 @@ mod tests {
     #[test]
     fn a_second_mismatch_keeps_the_last_matching_versions() {
         let (mut cluster, ids @ [cert, _]) = cluster();
-        let policy = MismatchPolicy::Refuse;
-        let mismatches =
-            check(&cluster, ids, ["c1", "k1"], ["c2", "-"], policy).unwrap().mismatches;
+        let policy = MismatchPolicy::Hold;
+        let mismatches = check(&cluster, ids, ["c1", "k1"], ["c2", "-"], policy).mismatches;
         let items = vec![cluster.next_version(cert)];
         cluster.apply(Command::RotateSecrets { items, results: Vec::new(), mismatches });
-        let second = check(&cluster, ids, ["c2", "k1"], ["c3", "-"], policy).unwrap().mismatches[0];
+        let second = check(&cluster, ids, ["c2", "k1"], ["c3", "-"], policy).mismatches[0];
         assert_eq!(second.certificate.version, version(3));
         assert_eq!(second.matching_certificate, version(1));
     }

@@ -1,29 +1,16 @@
-//! Warns before a rollback or a pin brings back a version that `--no-fallback` has marked, and of
-//! the pins that keep one in use.
+//! The pins that keep a version in use which `--no-fallback` has marked.
 
 use keyhole_domain::{SecretId, ServiceName, ValueKey};
 
 use super::pinned_pairs::pins;
-use crate::{Command, ScopedState, State};
+use crate::{Command, ScopedState};
 
-pub fn rollback_warning(state: &State, target: ValueKey) -> Option<String> {
-    // A rollback of a template renders it from the current inputs, so only its own mark counts.
-    let secret = state.secrets().get(&target.secret)?;
-    secret.versions.get(target.version)?.is_leaked.then(|| {
-        format!(
-            "version {} of {} is marked as leaked, and its services get it again until you rotate \
-             it to a new value",
-            target.version, secret.name
-        )
-    })
-}
-
-/// One warning for each leaked version that the command pins anew.
-pub fn pin_warnings(scoped: ScopedState<'_>, command: &Command) -> Vec<String> {
+/// The versions that the command pins anew, each with its service.
+pub fn new_pins(scoped: ScopedState<'_>, command: &Command) -> Vec<(ServiceName, ValueKey)> {
     let (name, before, after) = match command {
         Command::ApplyServices { changes } => {
             let commands = changes.iter().map(|change| change.to_command());
-            return commands.flat_map(|command| pin_warnings(scoped, &command)).collect();
+            return commands.flat_map(|command| new_pins(scoped, &command)).collect();
         }
         Command::CreateService { name, spec, .. } => (name, pins(&[]), pins(&spec.grants)),
         Command::UpdateService { id, spec, .. } => {
@@ -38,7 +25,7 @@ pub fn pin_warnings(scoped: ScopedState<'_>, command: &Command) -> Vec<String> {
         _ => return Vec::new(),
     };
     let added = after.difference(&before).map(|&(secret, version)| ValueKey { secret, version });
-    added.filter_map(|pin| pin_warning(scoped, name, pin)).collect()
+    added.map(|pin| (name.clone(), pin)).collect()
 }
 
 /// One warning for each pin that still delivers a leaked version of these secrets.
@@ -47,7 +34,9 @@ pub fn remaining_pins(scoped: ScopedState<'_>, secrets: &[SecretId]) -> Vec<Stri
     for service in scoped.state.services().values().filter_map(|any| scoped.service(any.id)) {
         for (secret, version) in pins(&service.spec.request().grants) {
             let pin = ValueKey { secret, version };
-            if scoped.state.with_inputs(pin).any(|part| secrets.contains(&part.secret)) {
+            if scoped.state.contains_leak(pin)
+                && scoped.state.with_inputs(pin).any(|part| secrets.contains(&part.secret))
+            {
                 warnings.extend(pin_warning(scoped, &service.name, pin));
             }
         }
@@ -55,10 +44,11 @@ pub fn remaining_pins(scoped: ScopedState<'_>, secrets: &[SecretId]) -> Vec<Stri
     warnings
 }
 
-fn pin_warning(scoped: ScopedState<'_>, service: &ServiceName, pin: ValueKey) -> Option<String> {
-    if !scoped.state.contains_leak(pin) {
-        return None;
-    }
+pub fn pin_warning(
+    scoped: ScopedState<'_>,
+    service: &ServiceName,
+    pin: ValueKey,
+) -> Option<String> {
     let secret = scoped.secret(pin.secret)?;
     Some(format!(
         "service {service} is pinned to version {} of {}, whose value is marked as leaked; to \

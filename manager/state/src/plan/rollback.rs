@@ -59,7 +59,7 @@ impl RollbackPlan {
     }
 }
 
-/// Warns if a rollback without a version leads to one with which a service has failed.
+/// Says so if a rollback without a version leads to one with which a service has failed.
 pub fn failed_target_warning(state: &State, target: &RotateItem) -> Option<String> {
     let Secret { name, versions, .. } = state.secrets().get(&target.id)?;
     versions.get(target.version)?.has_failed_rollout.then(|| {

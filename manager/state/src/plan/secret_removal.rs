@@ -1,9 +1,51 @@
-//! Frees a secret from the previous specs of services, and explains why it cannot be removed.
+//! Plans the removal of a secret, and finds removed ones.
 
-use keyhole_domain::{SecretId, ServiceName};
+use keyhole_domain::{SecretId, SecretName, ServiceName, Timestamp, redact_secret_name};
 
 use super::PlanError;
-use crate::{Command, Rejection, RunningTasks, ScopedState, Secret, Service};
+use crate::{
+    Command, LookupIntent, Rejection, RemovedSecret, RunningTasks, ScopedState, Secret, Service,
+};
+
+/// The removed secret that an operator means: by its id, or else the last one of that name.
+pub fn find_removed<'a>(
+    scoped: ScopedState<'a>,
+    text: &str,
+    now: Timestamp,
+) -> Result<&'a RemovedSecret, PlanError> {
+    let is_named = |removed: &&RemovedSecret| removed.secret.name.as_str() == text;
+    let has_id = |removed: &&RemovedSecret| {
+        LookupIntent::Change.accepts(text.len()) && removed.secret.id.to_string().starts_with(text)
+    };
+    let named =
+        visible_removed(scoped, now).filter(is_named).max_by_key(|removed| removed.secret.index);
+    named.or_else(|| visible_removed(scoped, now).find(has_id)).ok_or_else(|| {
+        PlanError::NotFound(format!(
+            "there is no removed secret {}; 'keyhole secret ls -f removed=true' lists those that can be restored",
+            redact_secret_name(text)
+        ))
+    })
+}
+
+/// The secrets in the scope that can be restored.
+pub fn visible_removed(
+    scoped: ScopedState<'_>,
+    now: Timestamp,
+) -> impl Iterator<Item = &RemovedSecret> {
+    let removed = scoped.state.removed_secrets();
+    removed.filter(move |removed| {
+        now < removed.restorable_until() && scoped.has_secret_name(&removed.secret.name)
+    })
+}
+
+/// What `--purge` means if no secret has this name or id: a removed one, or the marks that one has left.
+pub fn find_archived(scoped: ScopedState<'_>, text: &str) -> Option<(SecretId, SecretName)> {
+    if let Ok(RemovedSecret { secret, .. }) = find_removed(scoped, text, Timestamp(0)) {
+        return Some((secret.id, secret.name.clone()));
+    }
+    let name = text.parse().ok().filter(|name| scoped.has_secret_name(name))?;
+    Some((scoped.state.marks(&name).first()?.0.secret, name))
+}
 
 /// The next service whose previous spec must forget `secret`, and the command for that. The command
 /// is an update without changes, which overwrites the previous spec with the current one.

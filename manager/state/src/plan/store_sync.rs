@@ -56,6 +56,23 @@ pub fn known_fields<'a>(
     Ok(fields)
 }
 
+/// Fails if one of these empty fields has had a value. Its secret would keep that, beside the new values of
+/// the others.
+pub fn check_empty_fields(
+    state: &State,
+    item: &StoreItem,
+    names: &[String],
+) -> Result<(), PlanError> {
+    let mut synced = state.fields_of(item).filter(|(_, origin)| origin.taken.is_some());
+    match synced.find(|(secret, _)| names.iter().any(|name| name == secret.name.as_str())) {
+        Some((secret, _)) => Err(PlanError::FailedPrecondition(format!(
+            "{} has become empty in the external store; give it a value there, or remove the field",
+            secret.name
+        ))),
+        None => Ok(()),
+    }
+}
+
 impl KnownField {
     /// Whether the field was edited in the store since the last sync. `equals` says whether its value
     /// there equals a stored version.

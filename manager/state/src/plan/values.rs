@@ -20,7 +20,6 @@ pub struct ValueFacts {
 /// Something that the writer of a value should know.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum ValueFinding {
-    /// The value is probably a mistake, so a person at a terminal has to confirm it.
     Expired(String),
     Undecided(String),
 }

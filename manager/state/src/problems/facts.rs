@@ -46,6 +46,10 @@ pub struct ProblemFacts {
     pub sections: BTreeMap<SectionName, SectionFacts>,
     /// The secrets that were rolled back, each with the version that their external store has.
     pub behind_store: Vec<(SecretName, Version)>,
+    /// The secrets to which their external store has given a value that is marked as leaked.
+    pub synced_leaks: Vec<SecretName>,
+    /// The certificates that were written separately from their keys, each with that key.
+    pub split_pairs: Vec<[SecretId; 2]>,
     /// The secrets that no visible service uses, least recently changed first.
     pub unused: Vec<String>,
 }

@@ -134,8 +134,10 @@ kinds! {
     /// No login with a new credential has been seen. This is only a note, because short logins are
     /// missed.
     NoLogin "no_login" "NO LOGIN" Note;
-    /// A sync works, but has a warning, or one of its secrets was rolled back.
+    /// A sync works, but has a warning, or one of its secrets was rolled back or has a leaked value.
     SyncNote "sync_note" "SYNC NOTE" Note;
+    /// A certificate and its key were last written by two commands, of which the first now fails.
+    SplitPair "split_pair" "KEY PAIR" Note;
     /// A node with `--remove-after` is not connected.
     NodeLeaving "node_leaving" "AWAY" Note;
     /// A node has joined under the name of a forcibly removed one.

@@ -142,6 +142,20 @@ impl Collector<'_> {
         format!("keyhole secret rotate {name}=FILE {key}=KEY_FILE")
     }
 
+    pub(super) fn check_split_pairs(&mut self) {
+        for pair in &self.facts.split_pairs {
+            let [Some(certificate), Some(key)] = pair.map(|id| self.visible.secret(id)) else {
+                continue;
+            };
+            let (name, key) = (&certificate.name, &key.name);
+            let text = format!(
+                "was last written separately from its key {key}, which is now refused; let their next renewal run"
+            );
+            let command = format!("keyhole secret apply {name}=FILE {key}=KEY_FILE");
+            self.add(Problem::new(ProblemKind::SplitPair, name.as_str(), text, command));
+        }
+    }
+
     /// Returns the services that still hold each outdated version.
     fn services_with_old_versions(&self) -> BTreeMap<(SecretId, Version), BTreeSet<ServiceId>> {
         let mut old: BTreeMap<(SecretId, Version), BTreeSet<ServiceId>> = BTreeMap::new();

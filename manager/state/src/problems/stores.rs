@@ -22,6 +22,15 @@ impl Collector<'_> {
                 ));
             }
         }
+        for name in &self.facts.synced_leaks {
+            let text = "has a value again that is marked as leaked; unless that is harmless, as for a user name, replace it in the external store; see";
+            self.add(Problem::new(
+                ProblemKind::SyncNote,
+                name.as_str(),
+                text,
+                format!("keyhole secret history {name}"),
+            ));
+        }
         for (name, version) in &self.facts.behind_store {
             let text = "was rolled back, and differs from its external store; to return to the external \
                  store's value";

@@ -10,6 +10,7 @@ mod migration;
 mod naming;
 mod placement;
 mod pods;
+mod removals;
 mod retained;
 mod revocations;
 mod rotations;

@@ -11,7 +11,7 @@ fn node(n: u8) -> NodeId {
 }
 
 impl Cluster {
-    fn at_level(level: u32) -> Self {
+    pub(crate) fn at_level(level: u32) -> Self {
         let mut cluster = Self::new();
         cluster.raise_to(level);
         cluster

@@ -33,6 +33,9 @@ oneof!(Command as envelope::Command,
         RollbackSecret { id, to, results }
         RollbackSecrets { targets, results, mismatches }
         RemoveSecret { id }
+        PurgeSecret { id, name }
+        RestoreSecret { id, name, rendered }
+        ForgetRemovedSecrets {}
         CreateService { id, name, spec }
         RollbackService { id }
         OpenWindow { id }

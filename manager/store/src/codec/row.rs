@@ -2,13 +2,13 @@
 
 use std::collections::BTreeMap;
 
-use keyhole_domain::{JoinTerms, Timestamp, Version};
+use keyhole_domain::{JoinTerms, Timestamp, ValueKey, Version};
 use keyhole_proto::v1::{self, rotation_row, row, store_keys};
 use keyhole_state::{
-    AuditHead, CanaryTask, CanaryVersion, Cluster, Credential, CredentialStatus, ExpiredNode,
-    ForcedRemoval, GroupToken, Node, Origin, RetainedGrants, Revocation, RevokedSecret, Rotation,
-    RotationRequest, Row, Secret, SecretVersion, Service, Shred, StoreItem, StoreKeyId, StoreKeys,
-    StoreReport, Task, TaskEnd, Template,
+    ArchivedVersion, AuditHead, CanaryTask, CanaryVersion, Cluster, Credential, CredentialStatus,
+    ExpiredNode, ForcedRemoval, GroupToken, Node, Origin, RemovedSecret, RetainedGrants,
+    Revocation, RevokedSecret, Rotation, RotationRequest, Row, Secret, SecretVersion, Service,
+    Shred, StoreItem, StoreKeyId, StoreKeys, StoreReport, Task, TaskEnd, Template,
 };
 use prost::Message;
 
@@ -41,43 +41,68 @@ oneof!(Row as row::Row,
     fields {}
     records {
         Cluster Member Secret Service Task Node Operator Rotation Template Rollout ExpiredNode
+        RemovedSecret ArchivedVersion
     }
     to_wire {
-        Row::Version(id, number, version) => row::Row::Version(v1::VersionRow {
-            secret: id.to_wire(),
-            version: number.get(),
-            created_at: version.created_at.0,
-            index: version.index,
-            after: version.after.to_wire(),
-            inputs: version.inputs.to_wire(),
-            value: version.value.to_wire(),
-            author: version.author.to_string(),
-            has_failed: version.has_failed,
-            has_failed_rollout: version.has_failed_rollout,
-            is_leaked: version.is_leaked,
-        }),
+        Row::Version(secret, version, stored) => {
+            row::Row::Version(version_out(ValueKey { secret: *secret, version: *version }, stored))
+        }
         Row::Level(level) => row::Row::Level(v1::LevelRow { level: *level }),
     }
     from_wire {
         row::Row::Version(row) => {
-            let version = SecretVersion {
-                created_at: Timestamp(row.created_at),
-                index: row.index,
-                after: Version::new(row.after),
-                inputs: WireForm::from_wire(row.inputs, "version.inputs")?,
-                value: WireForm::from_wire(row.value, "version.value")?,
-                author: row.author.into(),
-                has_failed: row.has_failed,
-                has_failed_rollout: row.has_failed_rollout,
-                is_leaked: row.is_leaked,
-            };
-            let id = WireForm::from_wire(row.secret, "version.secret")?;
-            Row::Version(id, WireForm::from_wire(row.version, "version.version")?, version)
+            let (key, stored) = version_in(row)?;
+            Row::Version(key.secret, key.version, stored)
         }
         row::Row::Level(row) => Row::Level(level_in(row.level)?),
     }
 );
 
+fn version_out(key: ValueKey, stored: &SecretVersion) -> v1::VersionRow {
+    v1::VersionRow {
+        secret: key.secret.to_wire(),
+        version: key.version.get(),
+        created_at: stored.created_at.0,
+        index: stored.index,
+        after: stored.after.to_wire(),
+        inputs: stored.inputs.to_wire(),
+        value: stored.value.to_wire(),
+        author: stored.author.to_string(),
+        has_failed: stored.has_failed,
+        has_failed_rollout: stored.has_failed_rollout,
+        is_leaked: stored.is_leaked,
+    }
+}
+
+fn version_in(row: v1::VersionRow) -> Result<(ValueKey, SecretVersion)> {
+    let stored = SecretVersion {
+        created_at: Timestamp(row.created_at),
+        index: row.index,
+        after: Version::new(row.after),
+        inputs: WireForm::from_wire(row.inputs, "version.inputs")?,
+        value: WireForm::from_wire(row.value, "version.value")?,
+        author: row.author.into(),
+        has_failed: row.has_failed,
+        has_failed_rollout: row.has_failed_rollout,
+        is_leaked: row.is_leaked,
+    };
+    let secret = WireForm::from_wire(row.secret, "version.secret")?;
+    Ok((ValueKey { secret, version: WireForm::from_wire(row.version, "version.version")? }, stored))
+}
+
+convert!(
+    ArchivedVersion as v1::ArchivedVersionRow,
+    |ArchivedVersion { key, name, stored }| v1::ArchivedVersionRow {
+        name: name.to_wire(),
+        version: Some(version_out(*key, stored)),
+    },
+    |row, _| {
+        let (key, stored) = version_in(super::required("archived.version", row.version)?)?;
+        Ok(Self { key, name: WireForm::from_wire(row.name, "archived.name")?, stored })
+    }
+);
+
+record!(RemovedSecret as v1::RemovedSecretRow, "removed." { secret, author });
 record!(RotationRequest as rotation_row::Asked, "asked." { at, index, now });
 record!(Cluster as v1::ClusterRow, "cluster." {
     id, incarnation, created_at, ca_certificate, ca_key, keyring, epoch, worker_token,

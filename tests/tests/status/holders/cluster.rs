@@ -141,7 +141,7 @@ impl Run {
         let file = self.managers[0].test_env().dir().join("services.toml");
         fs::write(&file, format!("name = 'test'\n{text}")).unwrap();
         self.pinned = None;
-        self.keyhole(&format!("service apply --prune {wait} -f {}", file.display()))
+        self.keyhole(&format!("service apply --force --prune {wait} -f {}", file.display()))
     }
 
     fn reset_services(&mut self) {

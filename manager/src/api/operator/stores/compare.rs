@@ -3,7 +3,7 @@
 use keyhole_domain::{SecretId, ValueKey, Version};
 use keyhole_proto::v1;
 use keyhole_proto::v1::follow_store_request::Write;
-use keyhole_state::plan::store_sync::known_fields;
+use keyhole_state::plan::store_sync::{check_empty_fields, known_fields};
 use keyhole_state::{ItemSync, NewField, StoreItem};
 use keyhole_wire::seal::InputPurpose;
 
@@ -29,6 +29,9 @@ pub(super) fn compare(
     let names = request.fields.iter().map(|field| field.secret.as_str());
     let existing = manager
         .view(by, |state| known_fields(state, &item, names, request.seen, request.adopt))
+        .map_err(to_status)?;
+    manager
+        .view(by, |state| check_empty_fields(state, &item, &request.empty_fields))
         .map_err(to_status)?;
     let values = open_values(manager, by, request)?;
     let mut is_edited = false;

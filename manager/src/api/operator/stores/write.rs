@@ -10,7 +10,7 @@ use keyhole_domain::SecretId;
 use keyhole_proto::v1;
 use keyhole_proto::v1::follow_store_reply::Refusal;
 use keyhole_proto::v1::follow_store_request::Write;
-use keyhole_state::plan::key_pairs::MismatchPolicy;
+use keyhole_state::plan::doubts::Consent;
 use keyhole_state::{Command, ItemSync, State, SyncedSecrets};
 use tonic::Code;
 
@@ -32,7 +32,7 @@ pub(super) async fn write_items(
     let dry_run = writes.iter().any(|write| write.dry_run);
     let options = WriteOptions {
         // The other half may reach the store a moment later.
-        mismatch: MismatchPolicy::Hold,
+        consent: Consent { is_piecewise: true, ..Consent::default() },
         writer: Writer::Rotator,
         dry_run,
         ..WriteOptions::default()
@@ -96,9 +96,14 @@ impl SyncPlan<'_> {
         // Kept apart until the item is accepted, because a refused one may name another item's secret.
         let mut own = versions.branch()?;
         let item = compare(manager, by, write, &mut own)?;
-        if let Err(rejection) = manager.view(by, |state| state.check_item(&item, synced)) {
+        let checked = own.judge_item().and_then(|()| {
+            manager
+                .view(by, |state| state.check_item(&item, synced))
+                .map_err(|rejection| rejected(&rejection))
+        });
+        if let Err(status) = checked {
             audit_equal_values(manager, by, &[item]);
-            return Err(rejected(&rejection));
+            return Err(status);
         }
         versions.merge(own);
         Ok(item)

@@ -13,14 +13,16 @@ use keyhole_state::plan::values::{ValueFacts, ValueFinding};
 use keyhole_state::{Command, Mismatch, NewTemplate, RenderedResult, RotateItem};
 
 use super::{Reply, WriteOptions, Writer};
+use crate::api::operator::leaks::find_mark;
 use crate::api::operator::replies::WriteReport;
 use crate::api::operator::results::{RenderError, render_results};
-use crate::api::operator::to_status;
 use crate::authz::AuthorizedOperator;
 use crate::clock;
 use crate::manager::{Manager, entropy};
 use crate::seal::{OpaqueValue, SealingKey};
-use crate::values::{open_stored, seal_for_log, sealing_key, stored_value};
+use crate::values::{EmptyValue, open_stored, seal_for_log, sealing_key, stored_value};
+use keyhole_state::plan::doubts::Doubt;
+use tonic::Status;
 
 /// The size of the smallest private key, which is one for Ed25519 in DER.
 const MIN_KEY_BYTES: u64 = 48;
@@ -42,7 +44,7 @@ struct CheckedValue {
     replacement: Option<RotateItem>,
     /// `None` if the secret is new, or its value is not part of the write.
     keys: Option<PublicKeys>,
-    finding: Option<ValueFinding>,
+    doubts: Vec<Doubt>,
     warnings: Vec<String>,
 }
 
@@ -56,8 +58,8 @@ pub(crate) struct CheckedVersions {
 /// Only [`NewVersions::finish`] returns this, so no plan can skip the checks.
 pub(crate) struct Findings {
     pub(super) report: WriteReport,
-    /// Describes the values that have already expired.
-    pub(super) expired: Option<String>,
+    /// The report has them as warnings, too.
+    pub(super) doubts: Vec<Doubt>,
 }
 
 impl<'a> NewVersions<'a> {
@@ -86,10 +88,15 @@ impl<'a> NewVersions<'a> {
     ) -> Reply<RotateItem> {
         let facts = value.facts();
         let expires_at = facts.expiry(self.options.expires_at);
+        let mut checked = self.check(name, key.secret, &value, &facts, self.options.expires_at)?;
+        if key.version != Version::FIRST {
+            checked.doubts.extend(
+                self.replacement_mistakes(key.secret, &value)?.into_iter().map(Doubt::Mistake),
+            );
+        }
         let value = seal_for_log(&self.key, key, value, expires_at)?;
         let item = RotateItem { id: key.secret, version: key.version, value };
 
-        let mut checked = check(name, &facts, self.options.expires_at);
         if key.version != Version::FIRST {
             checked.replacement = Some(item.clone());
             checked.keys = Some(facts.keys);
@@ -114,13 +121,17 @@ impl<'a> NewVersions<'a> {
     /// Adds a stored version that becomes current again.
     pub(crate) fn restore(&mut self, item: &RotateItem) -> Reply<()> {
         let key = ValueKey { secret: item.id, version: item.version };
-        let facts = open_stored(self.manager, self.by, key, &item.value)?.facts();
+        let value = open_stored(self.manager, self.by, key, &item.value)?;
+        let facts = value.facts();
         let stored = self.manager.view(self.by, |state| {
             let secret = state.secrets().get(&item.id)?;
             Some((secret.name.to_string(), secret.expiry(item.version)))
         });
         let (name, expires_at) = stored.unwrap_or_default();
-        let mut checked = check(&name, &facts, expires_at);
+        let mut checked = self.check(&name, item.id, &value, &facts, expires_at)?;
+        checked.warnings.extend(
+            self.manager.read_scoped(self.by, |scoped| database_admin_warnings(scoped, item.id)),
+        );
         checked.replacement = Some(item.clone());
         checked.keys = Some(facts.keys);
         self.values.insert(item.id, checked);
@@ -141,6 +152,26 @@ impl<'a> NewVersions<'a> {
 
     pub(crate) fn warn(&mut self, id: SecretId, warnings: impl IntoIterator<Item = String>) {
         self.values.entry(id).or_default().warnings.extend(warnings);
+    }
+
+    pub(crate) fn doubt(&mut self, id: SecretId, doubts: impl IntoIterator<Item = Doubt>) {
+        self.values.entry(id).or_default().doubts.extend(doubts);
+    }
+
+    /// Fails if a sync has to skip the item that consists of these values. A user name may rightly return
+    /// with a new password, so a marked value counts only if all others are marked too.
+    pub(crate) fn judge_item(&mut self) -> Reply<()> {
+        let is_leak = |doubt: &Doubt| matches!(doubt, Doubt::Leak(_));
+        if !self.values.values().all(|value| value.doubts.iter().any(is_leak)) {
+            self.values.values_mut().for_each(|value| value.doubts.retain(|doubt| !is_leak(doubt)));
+        }
+        match self.values.values().flat_map(|value| &value.doubts).next() {
+            Some(doubt) => Err(Status::failed_precondition(format!(
+                "{}; replace it in the external store",
+                doubt.text()
+            ))),
+            None => Ok(()),
+        }
     }
 
     /// An empty set, for values that the caller may yet reject together.
@@ -165,37 +196,129 @@ impl<'a> NewVersions<'a> {
         let (results, mut report) =
             render_results(manager, by, changed, options.empty, &mut self.budget)?;
 
-        let mut expired = Vec::new();
+        let mut doubts = Vec::new();
         for (id, value) in &self.values {
-            if let Some(ValueFinding::Expired(text)) = &value.finding {
-                expired.push(text);
-            }
-            if let Some(ValueFinding::Expired(text) | ValueFinding::Undecided(text)) =
-                &value.finding
-            {
-                report.warn(*id, text.clone());
-            }
+            doubts.extend(value.doubts.iter().map(|doubt| (*id, doubt.clone())));
             value.warnings.iter().for_each(|text| report.warn(*id, text.clone()));
-            if value.replacement.is_some() {
-                manager.read_scoped(by, |scoped| {
-                    let mut warnings = database_admin_warnings(scoped, *id);
-                    if options.writer != Writer::Project {
-                        warnings.extend(idle_project_warnings(scoped, *id));
-                    }
-                    warnings.into_iter().for_each(|text| report.warn(*id, text));
-                });
+            if value.replacement.is_some() && options.writer != Writer::Project {
+                let warnings = manager.read_scoped(by, |scoped| idle_project_warnings(scoped, *id));
+                warnings.into_iter().for_each(|text| report.warn(*id, text));
             }
         }
-        let PairFindings { warnings, mismatches } = self.check_key_pairs()?;
-        warnings.into_iter().for_each(|(id, text)| report.warn(id, text));
-        report.warn_of_command(self.check_results()?);
+        let PairFindings { broken, warnings, mismatches } = self.check_key_pairs()?;
+        let of_results = self.check_results(&mut doubts)?;
+        for (id, text) in warnings.into_iter().chain(of_results.warnings) {
+            report.warn(id, text);
+        }
+        for (id, text) in broken.into_iter().chain(of_results.broken) {
+            if options.consent.is_piecewise {
+                report.warn(id, text);
+            } else {
+                doubts.push((id, Doubt::Mistake(text)));
+            }
+        }
 
-        let expired = match expired[..] {
-            [] => None,
-            [only] => Some(only.clone()),
-            [first, ..] => Some(format!("{first}; {} values have expired in all", expired.len())),
+        doubts.iter().for_each(|(id, doubt)| report.warn(*id, doubt.text().to_owned()));
+        let doubts = doubts.into_iter().map(|(_, doubt)| doubt).collect();
+        Ok(CheckedVersions { results, mismatches, findings: Findings { report, doubts } })
+    }
+
+    /// The checks of each value that becomes current. `name` may be an id.
+    fn check(
+        &self,
+        name: &str,
+        id: SecretId,
+        value: &OpaqueValue,
+        facts: &ValueFacts,
+        given: Option<Timestamp>,
+    ) -> Reply<CheckedValue> {
+        let mut checked = self.check_expiry(name, id, facts, given);
+        checked.doubts.extend(self.leak(name, id, value)?);
+        Ok(checked)
+    }
+
+    fn leak(&self, name: &str, id: SecretId, value: &OpaqueValue) -> Reply<Option<Doubt>> {
+        let Self { manager, by, .. } = *self;
+        let stored_name = manager.view(by, |state| Some(state.secrets().get(&id)?.name.clone()));
+        let Some(name) = stored_name.or_else(|| name.parse().ok()) else { return Ok(None) };
+        Ok(find_mark(manager, by, &name, value)?.map(|mark| {
+            let owner = if mark.secret == id { "" } else { "an earlier secret " };
+            Doubt::Leak(format!(
+                "this is the value of version {} of {owner}{name}, which is marked as leaked",
+                mark.version
+            ))
+        }))
+    }
+
+    fn check_expiry(
+        &self,
+        name: &str,
+        id: SecretId,
+        facts: &ValueFacts,
+        given: Option<Timestamp>,
+    ) -> CheckedValue {
+        let now = clock::now();
+        let replaces_valid = self.manager.view(self.by, |state| {
+            let secret = state.secrets().get(&id);
+            secret.is_some_and(|secret| secret.expiry(secret.current).is_none_or(|at| at > now))
+        });
+        let mut checked = CheckedValue::default();
+        match facts.check(name, given, now) {
+            Some(ValueFinding::Expired(text)) if replaces_valid => {
+                checked.doubts.push(Doubt::Mistake(text))
+            }
+            Some(ValueFinding::Expired(text) | ValueFinding::Undecided(text)) => {
+                checked.warnings.push(text)
+            }
+            None => {}
+        }
+        checked
+    }
+
+    /// What suggests that `value` should not replace the current one.
+    fn replacement_mistakes(&self, id: SecretId, value: &OpaqueValue) -> Reply<Vec<String>> {
+        let Self { manager, by, options, .. } = *self;
+        let found = manager.view(by, |state| {
+            let secret = state.secrets().get(&id)?;
+            Some((secret.name.clone(), secret.current, state.is_rotated(id)))
+        });
+        let Some((name, current, is_rotated)) = found else { return Ok(Vec::new()) };
+        let Some(before) = stored_value(manager, by, id, current)? else { return Ok(Vec::new()) };
+
+        let mut mistakes = Vec::new();
+        // Docker passes on any file, so only an operator has asked for an empty value.
+        let may_empty = match options.writer {
+            Writer::Operator => options.empty == EmptyValue::Allowed,
+            Writer::Project => false,
+            Writer::Rotator => is_rotated,
         };
-        Ok(CheckedVersions { results, mismatches, findings: Findings { report, expired } })
+        let is_blank = value.blanks(&before);
+        if !may_empty && (is_blank || value.empties_field_of(&before)) {
+            let what = if is_blank { "is empty" } else { "empties one of its fields" };
+            let option =
+                if options.writer == Writer::Rotator { "" } else { ", which needs --allow-empty" };
+            mistakes.push(format!("the new value of {name} {what}{option}"));
+        }
+        if options.writer == Writer::Rotator {
+            return Ok(mistakes);
+        }
+
+        mistakes.extend(manager.read_scoped(by, |scoped| database_admin_warnings(scoped, id)));
+        if is_rotated {
+            mistakes.push(format!(
+                "a rotator creates the values of {name}, and its source would never learn this one; \
+                 for a new credential, run 'keyhole secret rotate {name}'"
+            ));
+        }
+        if !is_blank && value.adds_newline_to(&before) {
+            let how = if options.writer == Writer::Project {
+                " from its file"
+            } else {
+                ", for example with --trim-newline"
+            };
+            mistakes.push(format!("the new value of {name} ends with a newline, unlike the present one; remove that{how}"));
+        }
+        Ok(mistakes)
     }
 
     fn check_key_pairs(&self) -> Reply<PairFindings> {
@@ -211,13 +334,13 @@ impl<'a> NewVersions<'a> {
         for id in manager.view(by, |state| pairs.partners(state)) {
             pairs.add_partner(id, self.current_keys(id)?);
         }
-        manager
-            .read_scoped(by, |scoped| pairs.check(scoped, self.options.mismatch))
-            .map_err(to_status)
+        let policy =
+            if self.options.consent.force { MismatchPolicy::Force } else { MismatchPolicy::Hold };
+        Ok(manager.read_scoped(by, |scoped| pairs.check(scoped, policy)))
     }
 
-    /// Checks the results of new texts like other values, but only for warnings. A rotation checks the inputs instead.
-    fn check_results(&self) -> Reply<Vec<String>> {
+    /// Checks the results of new texts like other values. A rotation checks the inputs instead.
+    fn check_results(&self, doubts: &mut Vec<(SecretId, Doubt)>) -> Reply<PairFindings> {
         let Self { manager, by, .. } = *self;
         let results = &self.new_results;
         let mut warnings = Vec::new();
@@ -225,18 +348,38 @@ impl<'a> NewVersions<'a> {
         let mut pairs = manager.view(by, |state| KeyPairs::new(state, versions));
         for (name, item) in results {
             let key = ValueKey { secret: item.id, version: item.version };
-            let facts = open_stored(manager, by, key, &item.value)?.facts();
-            if let Some(ValueFinding::Expired(text)) = facts.check(name, None, clock::now()) {
-                warnings.push(text);
+            let value = open_stored(manager, by, key, &item.value)?;
+            let facts = value.facts();
+            doubts.extend(self.leak(name, item.id, &value)?.map(|leak| (item.id, leak)));
+            let current = manager.view(by, |state| Some(state.secrets().get(&item.id)?.current));
+            let before = current
+                .map(|version| stored_value(manager, by, item.id, version))
+                .transpose()?
+                .flatten();
+            // A result has no stored expiry date.
+            let was_valid = before.as_ref().is_some_and(|before| {
+                before.facts().certificate_expiry.is_none_or(|at| at > clock::now())
+            });
+            match facts.check(name, None, clock::now()) {
+                Some(ValueFinding::Expired(text)) if was_valid => {
+                    doubts.push((item.id, Doubt::Mistake(text)))
+                }
+                Some(ValueFinding::Expired(text)) => warnings.push((item.id, text)),
+                _ => {}
+            }
+            if before.is_some_and(|before| value.blanks(&before)) {
+                doubts
+                    .push((item.id, Doubt::Mistake(format!("the new result of {name} is empty"))));
             }
             pairs.add_value(item.id, self.current_keys(item.id)?, &facts.keys);
         }
         for id in manager.view(by, |state| pairs.partners_of_results(state)) {
             pairs.add_partner(id, self.current_keys(id)?);
         }
-        let found = manager.read_scoped(by, |scoped| pairs.check(scoped, MismatchPolicy::Force));
-        warnings.extend(found.map_err(to_status)?.warnings.into_iter().map(|(_, text)| text));
-        Ok(warnings)
+        let mut found =
+            manager.read_scoped(by, |scoped| pairs.check(scoped, MismatchPolicy::Force));
+        found.warnings.extend(warnings);
+        Ok(found)
     }
 
     fn current_keys(&self, id: SecretId) -> Reply<PublicKeys> {
@@ -249,8 +392,4 @@ impl<'a> NewVersions<'a> {
         let value = stored_value(self.manager, self.by, id, version)?;
         Ok(value.map(|value| value.facts().keys).unwrap_or_default())
     }
-}
-
-fn check(name: &str, facts: &ValueFacts, given: Option<Timestamp>) -> CheckedValue {
-    CheckedValue { finding: facts.check(name, given, clock::now()), ..CheckedValue::default() }
 }

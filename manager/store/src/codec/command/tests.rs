@@ -5,6 +5,7 @@ mod fleet;
 mod golden;
 mod levels;
 mod operators;
+mod removals;
 mod rollout;
 mod services;
 
@@ -767,6 +768,7 @@ fn every_command_and_every_row_round_trips() {
 fn encoded_records() -> Vec<(u32, &'static str, Vec<u8>)> {
     let mut newest = services::level_7();
     newest.extend(operators::fixed_end());
+    newest.extend(removals::commands(newest.len() as u64));
     [history(), newest].into_iter().flat_map(encode_history).collect()
 }
 
