@@ -67,6 +67,7 @@ impl ClusterSessions {
         let own = sessions.replies.entry(manager.own.member).or_default();
         own.watched = manager.rotators.recent();
         own.sections = manager.rotators.sections();
+        own.rotator_processes = manager.rotators.processes();
         own.clones = manager.sessions.clones();
 
         let remote = sessions
@@ -149,6 +150,11 @@ impl ClusterSessions {
     pub(crate) fn rotators(&self) -> BTreeMap<SecretName, &v1::WatchedSecret> {
         let watched = self.replies.values().flat_map(|reply| &reply.watched);
         watched.filter_map(|report| Some((report.secret.parse().ok()?, report))).collect()
+    }
+
+    /// Whether this process of a rotator has reported to a manager. Only [`Self::gather_detailed`] asks for that.
+    pub(crate) fn knows_rotator(&self, process: u64) -> bool {
+        self.replies.values().any(|reply| reply.rotator_processes.contains(&process))
     }
 
     /// Whether a rotator has just reported that it runs as root. Only [`Self::gather_detailed`]
@@ -481,6 +487,7 @@ pub(crate) fn sessions_reply(
         away: offline.collect(),
         watched: manager.rotators.recent(),
         sections: manager.rotators.sections(),
+        rotator_processes: manager.rotators.processes(),
         clones: sessions.clones(),
         ..local_report(manager)
     }

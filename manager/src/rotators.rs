@@ -1,7 +1,7 @@
 //! The rotators' recent reports to this manager. They are not replicated, because a rotator reports
 //! every few seconds.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, VecDeque};
 use std::time::{Duration, Instant};
 
 use keyhole_domain::{SecretName, SectionName};
@@ -15,6 +15,8 @@ const REPORT_TIMEOUT: Duration = Duration::from_secs(20);
 /// How long the last success of a section is remembered after its rotator has gone.
 const SECTION_TIMEOUT: Duration = Duration::from_secs(30 * 24 * 60 * 60);
 
+const MAX_PROCESSES: usize = 1024;
+
 /// Two rotators of a section may read different stores, and one must not hide the other's problem.
 type ReportsByStore = BTreeMap<String, (Instant, v1::SectionReport)>;
 
@@ -25,11 +27,22 @@ pub(crate) struct RotatorReports {
     /// Readers must check that an entry still refers to the current version.
     unproven: Mutex<BTreeMap<SecretName, v1::UnprovenCredential>>,
     sections: Mutex<BTreeMap<SectionName, ReportsByStore>>,
+    /// In the order of their last reports. They do not time out, because a rotator that has lost the
+    /// managers may still reach its source.
+    processes: Mutex<VecDeque<u64>>,
 }
 
 impl RotatorReports {
     pub(crate) fn record(&self, secret: SecretName, watch: Watch) {
         self.secrets.lock().insert(secret, (Instant::now(), watch));
+        let mut processes = self.processes.lock();
+        processes.retain(|process| *process != watch.process);
+        processes.push_front(watch.process);
+        processes.truncate(MAX_PROCESSES);
+    }
+
+    pub(crate) fn processes(&self) -> Vec<u64> {
+        self.processes.lock().iter().copied().collect()
     }
 
     pub(crate) fn record_unproven(&self, secret: SecretName, unproven: v1::UnprovenCredential) {

@@ -13,6 +13,7 @@ use crate::contract::{
     AdoptRequest, EndRequest, ListRequest, MakeRequest, RunNumber, TestRequest, UsedRequest,
 };
 use crate::rules;
+use crate::work::copies::require_precedence;
 use crate::work::{Managers, Sources};
 
 /// The result of a successful check.
@@ -43,6 +44,7 @@ pub async fn check(
     if let Some(conflict) = &section.conflict {
         return Err(conflict.as_str().into());
     }
+    require_precedence(managers, sources, name, section).await?;
     let settings = || section.settings.clone();
     let warnings = if sources.compare_interval(section).is_some() {
         compare_with_source(managers, sources, name, section, adopt).await?
@@ -82,7 +84,8 @@ pub async fn check(
         Err(error) => return Err(error.into()),
     };
 
-    let test = TestRequest { id: created.id, value: created.value, settings: settings() };
+    let test =
+        TestRequest { id: created.id, value: created.value, now: false, settings: settings() };
     let tested = async {
         sources.call(section, &test).await?;
         sources

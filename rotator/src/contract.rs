@@ -12,14 +12,16 @@
 //! | `end` | [`EndRequest`] | [`EndAnswer`] |
 //! | `list` | [`ListRequest`] | [`CredentialList`] |
 //! | `adopt` | [`AdoptRequest`] | [`EmptyAnswer`] |
+//! | `meet` | [`MeetRequest`] | [`Meeting`] |
 //! | `fetch` | [`FetchRequest`](crate::stores::fetch::FetchRequest) | [`FetchedPage`](crate::stores::fetch::FetchedPage) |
 //!
 //! The rotator may kill a source at any moment and retry, so every verb must be safe to repeat. A
-//! custom source is sent `list` and `adopt` only if its section sets `compare`.
+//! custom source is sent `list` and `adopt` only if its section sets `compare`, and never `meet`.
 
 use std::collections::BTreeSet;
 use std::fmt;
 use std::str::FromStr;
+use std::time::Duration;
 
 use keyhole_secmem::SecretBytes;
 use serde::de::DeserializeOwned;
@@ -50,13 +52,23 @@ pub enum Verb {
     List,
     /// Take over credentials that the rotator did not create.
     Adopt,
+    /// Show this rotator to others, or look for them.
+    Meet,
     /// Fetch the items of an external store.
     Fetch,
 }
 
 impl Verb {
-    const ALL: [Self; 7] =
-        [Self::Make, Self::Test, Self::Used, Self::End, Self::List, Self::Adopt, Self::Fetch];
+    const ALL: [Self; 8] = [
+        Self::Make,
+        Self::Test,
+        Self::Used,
+        Self::End,
+        Self::List,
+        Self::Adopt,
+        Self::Meet,
+        Self::Fetch,
+    ];
 
     pub fn as_str(self) -> &'static str {
         match self {
@@ -66,6 +78,7 @@ impl Verb {
             Self::End => "end",
             Self::List => "list",
             Self::Adopt => "adopt",
+            Self::Meet => "meet",
             Self::Fetch => "fetch",
         }
     }
@@ -78,7 +91,7 @@ impl fmt::Display for Verb {
 }
 
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
-#[error("{0:?} is not a verb: use make, test, used, end, list, adopt or fetch")]
+#[error("{0:?} is not a verb: use make, test, used, end, list, adopt, meet or fetch")]
 pub struct VerbError(String);
 
 impl FromStr for Verb {
@@ -230,6 +243,9 @@ pub struct TestRequest {
     /// The value from [`NewCredential`].
     #[serde(with = "text")]
     pub value: SecretBytes,
+    /// As in [`MakeRequest`]. If so, it is enough that one server accepts the login.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub now: bool,
     pub settings: Settings,
 }
 
@@ -412,6 +428,37 @@ impl SourceRequest for AdoptRequest {
     const VERB: Verb = Verb::Adopt;
     type Answer = EmptyAnswer;
 }
+
+/// How long one [`MeetRequest`] shows a rotator.
+pub(crate) const PRESENCE_TIME: Duration = Duration::from_secs(20);
+
+/// Shows a rotator for [`PRESENCE_TIME`], or else asks which ones are shown.
+#[derive(Debug, Clone, Serialize, Deserialize)]
+pub struct MeetRequest {
+    pub show: Option<Presence>,
+    pub settings: Settings,
+}
+
+impl SourceRequest for MeetRequest {
+    const VERB: Verb = Verb::Meet;
+    type Answer = Meeting;
+}
+
+/// A running rotator.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Presence {
+    /// A random number.
+    pub process: u64,
+    pub running_seconds: u64,
+}
+
+/// The rotators that use the same roles.
+#[derive(Debug, Clone, Default, Serialize, Deserialize)]
+pub struct Meeting {
+    pub present: Vec<Presence>,
+}
+
+impl SourceAnswer for Meeting {}
 
 /// Serializes a secret value as a JSON string.
 mod text {

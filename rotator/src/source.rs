@@ -324,7 +324,7 @@ mod tests {
 
     fn test_request() -> TestRequest {
         let value = SecretBytes::copy_and_wipe(&mut b"hunter2".to_vec()).unwrap();
-        TestRequest { id: "shop_a".into(), value, settings: Settings::new() }
+        TestRequest { id: "shop_a".into(), value, now: false, settings: Settings::new() }
     }
 
     #[tokio::test]

@@ -16,6 +16,7 @@ mod failure;
 mod login;
 mod mysql;
 mod postgres;
+mod presence;
 mod redis;
 mod roles;
 mod server;
@@ -68,6 +69,11 @@ pub fn delivers_loopback(settings: &Settings) -> bool {
         .is_ok_and(|settings| settings.hosts.iter().any(settings::Address::is_loopback))
 }
 
+pub(crate) fn has_remote_server(settings: &Settings) -> bool {
+    settings::Settings::read(settings.clone())
+        .is_ok_and(|settings| settings.servers().any(settings::Address::is_remote))
+}
+
 async fn dispatch(
     name: &str,
     verb: &str,
@@ -108,6 +114,7 @@ async fn dispatch_verb<S: Server>(verb: Verb, request: &[u8]) -> Result<Vec<u8>,
         Verb::End => to_json(&verbs::end::<S>(parse_request(request)?).await?),
         Verb::List => to_json(&verbs::list::<S>(parse_request(request)?).await?),
         Verb::Adopt => to_json(&verbs::adopt::<S>(parse_request(request)?).await?),
+        Verb::Meet => to_json(&presence::meet::<S>(parse_request(request)?).await?),
         Verb::Fetch => Err(Failure::new(
             "a database source rotates a single secret; name its section after that secret, \
              without a *",

@@ -1,5 +1,6 @@
 //! The rotator's main loop, which applies the [rules](crate::rules) to all secrets concurrently.
 
+pub(crate) mod copies;
 mod logins;
 mod parties;
 mod pass;
@@ -10,10 +11,12 @@ use std::panic::resume_unwind;
 use std::sync::Arc;
 use std::time::Duration;
 
+use futures::future::{join, join_all};
 use keyhole_domain::SecretName;
 use tokio::task::JoinSet;
 use tokio::time::sleep;
 
+pub use self::copies::own_presence;
 pub use self::parties::{ManagerError, Managers, Sources};
 use self::pass::SecretWorker;
 use crate::config::Section;
@@ -23,6 +26,15 @@ const POLL_INTERVAL: Duration = Duration::from_secs(1);
 
 /// Rotates these secrets until the future is dropped.
 pub async fn run<M: Managers, S: Sources>(
+    managers: Arc<M>,
+    sources: Arc<S>,
+    sections: BTreeMap<SecretName, Section>,
+) {
+    let presences = sections.values().map(|section| copies::stay_present(&*sources, section));
+    join(join_all(presences), rotate(managers, sources.clone(), sections.clone())).await;
+}
+
+async fn rotate<M: Managers, S: Sources>(
     managers: Arc<M>,
     sources: Arc<S>,
     sections: BTreeMap<SecretName, Section>,

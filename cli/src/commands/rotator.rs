@@ -239,6 +239,7 @@ async fn send_heartbeats(cluster: &RotatorClient, sections: &BTreeMap<SecretName
                 is_unsandboxed: is_unsandboxed(),
                 is_paused: section.is_paused(),
                 is_loopback: sources::delivers_loopback(&section.settings),
+                process: work::own_presence().process,
             };
             if let Err(reason) = cluster.step(name, Step::Watch(watch)).await {
                 tracing::debug!(secret = %name, why = %reason, "cannot report to the managers");

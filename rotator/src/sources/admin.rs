@@ -17,6 +17,7 @@ pub(super) struct AdminFile(Vec<Zeroizing<String>>);
 
 impl AdminFile {
     pub(super) fn read(path: &Path) -> Result<Self, Failure> {
+        require_file("admin", path)?;
         let read_error = |reason: &dyn std::fmt::Display| {
             Failure::new(format!(
                 "cannot read the administrator's login in {}: {reason}",
@@ -44,6 +45,22 @@ impl AdminFile {
     pub(super) fn lines(&self) -> impl Iterator<Item = &str> {
         self.0.iter().map(|line| line.as_str())
     }
+}
+
+/// Fails unless a setting names something that exists, so that later messages may repeat it. It could be
+/// the credential itself.
+pub(super) fn require_file(setting: &str, path: &Path) -> Result<(), Failure> {
+    let Err(error) = path.metadata() else { return Ok(()) };
+    // A token may begin with a slash, but hardly with a directory of this machine.
+    let is_path = path.is_absolute()
+        && path.ancestors().skip(1).any(|dir| dir.parent().is_some() && dir.is_dir());
+    Err(Failure::new(if is_path {
+        format!("cannot read {}, which the setting {setting} names: {error}", path.display())
+    } else {
+        format!(
+            "the setting {setting} must be the path of a file, not a credential; it is not shown, because no such file exists"
+        )
+    }))
 }
 
 /// The name in a line such as `[client]`.

@@ -117,25 +117,33 @@ impl ClientProcess {
 
     /// Sends commands, and returns the non-empty lines of their output.
     pub(super) async fn query(&mut self, commands: &str) -> Result<Vec<String>, Failure> {
+        self.query_within(commands, ANSWER_TIMEOUT).await
+    }
+
+    pub(super) async fn query_within(
+        &mut self,
+        commands: &str,
+        limit: Duration,
+    ) -> Result<Vec<String>, Failure> {
         let input = Zeroizing::new(format!("{commands}\n{}\n", self.program.end_command));
-        self.exchange_with_timeout(&input, Until::EndMarker).await
+        self.exchange_with_timeout(&input, Until::EndMarker, limit).await
     }
 
     /// Sends a command with a one-line answer. Works even if the user may not run the command that
     /// prints [`END_MARKER`].
     pub(super) async fn query_line(&mut self, command: &str) -> Result<String, Failure> {
         let input = Zeroizing::new(format!("{command}\n"));
-        Ok(self.exchange_with_timeout(&input, Until::FirstLine).await?.concat())
+        Ok(self.exchange_with_timeout(&input, Until::FirstLine, ANSWER_TIMEOUT).await?.concat())
     }
 
     async fn exchange_with_timeout(
         &mut self,
         input: &str,
         until: Until,
+        limit: Duration,
     ) -> Result<Vec<String>, Failure> {
-        let Ok(answer) = tokio::time::timeout(ANSWER_TIMEOUT, self.exchange(input, until)).await
-        else {
-            let limit = ANSWER_TIMEOUT.as_secs();
+        let Ok(answer) = tokio::time::timeout(limit, self.exchange(input, until)).await else {
+            let limit = limit.as_secs();
             return Err(Failure::new(format!(
                 "{} did not answer within {limit} s",
                 self.description

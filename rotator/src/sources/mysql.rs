@@ -20,9 +20,9 @@ use super::admin::{self, AdminFile};
 use super::client::{ClientProcess, ClientProgram, MemoryFile};
 use super::failure::Failure;
 use super::login::{Login, Password};
-use super::server::{LoginChange, OldLogin, Role, Server, ServerInfo, Session};
+use super::server::{LoginChange, MarkedSession, OldLogin, Role, Server, ServerInfo, Session};
 use super::settings::{Address, Format, SYSTEM_CAS, Settings, SslMode};
-use crate::contract::RunNumber;
+use crate::contract::{PRESENCE_TIME, RunNumber};
 
 pub(super) static MYSQL: ClientProgram = ClientProgram {
     names: &["mariadb", "mysql"],
@@ -529,6 +529,26 @@ DELIMITER ;
 SELECT * FROM keyhole.seen;"
         );
         Ok(self.client.query(&watch).await?.iter().map(|row| parse_session(row)).collect())
+    }
+
+    async fn show(&mut self, marker: &str) -> Result<(), Failure> {
+        let seconds = PRESENCE_TIME.as_secs();
+        let query = format!(
+            "SET SESSION long_query_time = 2 * {seconds}; SELECT SLEEP({seconds}), '{marker}';"
+        );
+        self.client.query_within(&query, 2 * PRESENCE_TIME).await.map(drop)
+    }
+
+    async fn marked_sessions(&mut self) -> Result<Vec<MarkedSession>, Failure> {
+        let query = "SELECT TIME, INFO FROM information_schema.PROCESSLIST
+WHERE USER = SUBSTRING_INDEX(USER(), '@', 1) AND INFO LIKE 'SELECT SLEEP(%';";
+        Ok(self
+            .client
+            .query(query)
+            .await?
+            .iter()
+            .filter_map(|row| MarkedSession::from_row(row))
+            .collect())
     }
 
     async fn close_sessions(&mut self, role: &str) -> Result<(), Failure> {

@@ -17,9 +17,9 @@ use super::admin::{self, AdminFile};
 use super::client::{ClientProcess, ClientProgram, MemoryFile};
 use super::failure::Failure;
 use super::login::Login;
-use super::server::{LoginChange, OldLogin, Role, Server, ServerInfo, Session};
+use super::server::{LoginChange, MarkedSession, OldLogin, Role, Server, ServerInfo, Session};
 use super::settings::{Address, Format, SYSTEM_CAS, Settings};
-use crate::contract::{OWN_PROGRAM, RunNumber};
+use crate::contract::{OWN_PROGRAM, PRESENCE_TIME, RunNumber};
 
 pub(super) static PSQL: ClientProgram = ClientProgram {
     names: &["psql"],
@@ -325,6 +325,28 @@ SELECT jsonb_object_keys(current_setting('keyhole.seen')::jsonb);"
             "SELECT pg_terminate_backend(pid) FROM pg_stat_activity WHERE usename = '{role}';"
         );
         self.client.query(&close_sessions).await.map(drop)
+    }
+
+    async fn show(&mut self, marker: &str) -> Result<(), Failure> {
+        // Otherwise the server would finish the query even without its client. Version 13 lacks the setting.
+        let query = format!(
+            "SELECT set_config(name, '1s', false) FROM pg_settings WHERE name = 'client_connection_check_interval';
+SELECT pg_sleep({}), '{marker}';",
+            PRESENCE_TIME.as_secs()
+        );
+        self.client.query_within(&query, 2 * PRESENCE_TIME).await.map(drop)
+    }
+
+    async fn marked_sessions(&mut self) -> Result<Vec<MarkedSession>, Failure> {
+        let query = "SELECT extract(epoch FROM clock_timestamp() - query_start)::bigint, query FROM pg_stat_activity
+WHERE usename = session_user AND state = 'active' AND query LIKE 'SELECT pg_sleep(%';";
+        Ok(self
+            .client
+            .query(query)
+            .await?
+            .iter()
+            .filter_map(|row| MarkedSession::from_row(row))
+            .collect())
     }
 
     async fn old_login(&mut self, role: &str) -> Result<Option<OldLogin>, Failure> {

@@ -23,9 +23,9 @@ use super::admin::{self, AdminFile};
 use super::client::{ClientProcess, ClientProgram};
 use super::failure::Failure;
 use super::login::Login;
-use super::server::{ClusterNode, LoginChange, Role, Server, ServerInfo, Session};
+use super::server::{ClusterNode, LoginChange, MarkedSession, Role, Server, ServerInfo, Session};
 use super::settings::{Address, Settings, SslMode};
-use crate::contract::RunNumber;
+use crate::contract::{PRESENCE_TIME, RunNumber};
 
 static REDIS: ClientProgram = ClientProgram {
     names: &["redis-cli", "valkey-cli"],
@@ -423,6 +423,25 @@ impl Server for Redis {
                 .unwrap_or(usize::MAX);
         self.sample_sessions(role, max_samples.min(samples_in_time).clamp(1, MAX_BATCH_SAMPLES))
             .await
+    }
+
+    async fn show(&mut self, marker: &str) -> Result<(), Failure> {
+        query(&mut self.client, &format!("CLIENT SETNAME {marker}")).await?;
+        sleep(PRESENCE_TIME).await;
+        Ok(())
+    }
+
+    async fn marked_sessions(&mut self) -> Result<Vec<MarkedSession>, Failure> {
+        let administrator = read_admin_login(&self.settings)?.login.user;
+        let clients = self.list_clients(1).await?;
+        let own = clients.iter().filter(|line| field(line, "user") == Some(&administrator));
+        let marked = own.filter_map(|line| {
+            Some(MarkedSession {
+                text: field(line, "name")?.to_owned(),
+                age_seconds: field(line, "age")?.parse().ok()?,
+            })
+        });
+        Ok(marked.collect())
     }
 
     async fn close_sessions(&mut self, role: &str) -> Result<(), Failure> {

@@ -72,6 +72,21 @@ pub(super) struct Session {
     pub(super) since: Option<u64>,
 }
 
+/// A session of the administrator. Those of other users do not count, or any of them could stop rotations.
+pub(super) struct MarkedSession {
+    /// A text that may contain a marker.
+    pub(super) text: String,
+    pub(super) age_seconds: u64,
+}
+
+impl MarkedSession {
+    /// Reads the age, a tab and the text.
+    pub(super) fn from_row(row: &str) -> Option<Self> {
+        let (age, text) = row.split_once('\t')?;
+        Some(Self { text: text.to_owned(), age_seconds: age.parse().ok()? })
+    }
+}
+
 /// What a server reports about itself.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub(super) struct ServerInfo {
@@ -144,6 +159,12 @@ pub(super) trait Server: Sized {
 
     /// Closes all sessions of a role, and ignores those that have just closed.
     async fn close_sessions(&mut self, role: &str) -> Result<(), Failure>;
+
+    /// Lets other connections see `marker` for [`PRESENCE_TIME`](crate::contract::PRESENCE_TIME).
+    async fn show(&mut self, marker: &str) -> Result<(), Failure>;
+
+    /// The sessions that may be in [`Self::show`].
+    async fn marked_sessions(&mut self) -> Result<Vec<MarkedSession>, Failure>;
 
     /// The hosts from which a role may log in, if the server restricts and reports them.
     async fn allowed_hosts(&mut self, _role: &str) -> Option<String> {

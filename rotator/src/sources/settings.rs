@@ -82,9 +82,11 @@ impl TryFrom<String> for Address {
     /// Reads `HOST`, `HOST:PORT`, `[::1]:PORT` or `::1`.
     fn try_from(text: String) -> Result<Self, String> {
         let text = text.trim();
+        // A URL may have a password before the host.
+        let shown = text.rsplit('@').next().unwrap_or_default();
         let invalid = || {
             format!(
-                "invalid host {text:?}: use HOST, HOST:PORT or a socket path, with only letters, \
+                "invalid host {shown:?}: use HOST, HOST:PORT or a socket path, with only letters, \
                  digits and _-.:/"
             )
         };
@@ -179,12 +181,13 @@ pub(super) fn is_plain(text: &str, extra: &[u8]) -> bool {
         && text.bytes().all(|byte| byte.is_ascii_alphanumeric() || extra.contains(&byte))
 }
 
+/// The message does not repeat `text`, which may be a key that was pasted in place of its path.
 fn check_characters(key: &str, text: &str, extra: &str) -> Result<(), Failure> {
     if is_plain(text, extra.as_bytes()) {
         return Ok(());
     }
     Err(Failure::new(format!(
-        "invalid {key} {text:?} in rotator.toml: only letters, digits and {extra} are allowed"
+        "invalid {key} in rotator.toml: only letters, digits and {extra} are allowed"
     )))
 }
 
@@ -357,9 +360,10 @@ mod tests {
             ("port", json!("x"), "invalid type: string"),
             ("roles", json!(["a"]), "two different users"),
             ("roles", json!(["a", "a"]), "two different users"),
-            ("roles", json!(["a", "b'"]), r#"invalid role "b'""#),
+            ("roles", json!(["a", "b'"]), "invalid role in"),
             ("host", json!("a\nb"), r#"invalid host "a\nb""#),
             ("dbname", json!(""), "invalid dbname"),
+            ("host", json!("postgres://a:pw@h:1/db"), r#"invalid host "h:1/db""#),
             ("hosts", json!(["a"]), "either host or hosts"),
             ("host", json!("a:port"), "invalid host"),
             ("replicas", json!(["h"]), "listed twice"),

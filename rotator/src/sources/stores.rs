@@ -97,6 +97,9 @@ impl<'a> PageBuilder<'a> {
                     "the setting {key} must be a string; put its value in quotes"
                 )));
             }
+            if let ("admin" | "ca", Some(path)) = (key.as_str(), value.as_str()) {
+                super::admin::require_file(key, path.as_ref())?;
+            }
         }
         Ok(names.map(|name| settings.get(name)?.as_str()))
     }

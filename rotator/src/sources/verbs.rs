@@ -5,6 +5,7 @@ use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
 use futures::future::{join_all, try_join_all};
 use keyhole_domain::Diagnosis;
+use keyhole_domain::rotator::MAY_STILL_ACCEPT;
 use keyhole_secmem::SecretBytes;
 use tokio::time::{Instant, sleep};
 
@@ -119,6 +120,8 @@ pub(super) async fn test<S: Server>(request: TestRequest) -> Result<EmptyAnswer,
                     request.id
                 )));
             }
+            // After a leak, one server that lags must not keep the old password valid on all others.
+            Err(_) if any_succeeded && request.now => {}
             Err((failure, Reachability::Accepted)) => {
                 return Err(add_login_hint::<S>(&settings, &request.id, failure).await);
             }
@@ -270,15 +273,13 @@ pub(super) async fn end<S: Server>(request: EndRequest) -> Result<EndAnswer, Fai
     }
 
     if request.now || !S::USERS_REPLICATE {
-        let risk =
-            if S::USERS_REPLICATE { "its sessions stay open" } else { "the password still works" };
         for failure in servers.failures() {
-            answer.warnings.push(format!("{risk} on one server: {failure}"));
+            answer.warnings.push(format!("{MAY_STILL_ACCEPT}: {failure}"));
         }
         if let Some(addresses) = servers.unlisted_replicas() {
-            answer
-                .warnings
-                .push(format!("{risk} on a replica at {addresses}: name each one in replicas"));
+            answer.warnings.push(format!(
+                "{MAY_STILL_ACCEPT}: a replica at {addresses}; name each one in replicas"
+            ));
         }
     }
     if request.now {
@@ -304,7 +305,7 @@ async fn wait_for_replicas<S: Server>(
             }
             if Instant::now() > deadline {
                 warnings.push(format!(
-                    "the replica at {} is behind, and still accepts the password",
+                    "{MAY_STILL_ACCEPT}: the replica at {} is behind",
                     connected.address
                 ));
                 break;

@@ -9,7 +9,7 @@ use keyhole_proto::v1::{RotateAtSourceReply, RotationInfo};
 use crate::config::Section;
 use crate::contract::{NewCredential, RunNumber, SourceRequest};
 pub use crate::manager_error::ManagerError;
-use crate::source;
+use crate::{source, sources};
 
 /// The default interval between comparisons with a built-in source.
 const COMPARE_INTERVAL: Duration = Duration::from_secs(120);
@@ -56,6 +56,11 @@ pub trait Sources: Send + Sync + 'static {
     fn compare_interval(&self, section: &Section) -> Option<Duration> {
         section.compare
     }
+
+    /// Whether a copy of this machine would reach the same source, which then understands `meet`.
+    fn is_shared(&self, _section: &Section) -> bool {
+        false
+    }
 }
 
 impl Sources for source::SourcePaths {
@@ -69,5 +74,11 @@ impl Sources for source::SourcePaths {
 
     fn compare_interval(&self, section: &Section) -> Option<Duration> {
         section.compare.or(self.is_built_in(&section.source).then_some(COMPARE_INTERVAL))
+    }
+
+    fn is_shared(&self, section: &Section) -> bool {
+        self.is_built_in(&section.source)
+            && section.bridge.is_none()
+            && sources::has_remote_server(&section.settings)
     }
 }

@@ -15,6 +15,7 @@ use keyhole_proto::v1::{RotateAtSourceReply, RotationInfo};
 use tokio::time::Instant;
 
 use self::revoke::Urgency;
+use super::copies::{CopyError, require_precedence};
 use super::logins::LoginWatch;
 use super::parties::{ManagerError, Managers, Sources};
 use super::proof::LoginProof;
@@ -48,6 +49,8 @@ enum StepError {
     Source(#[from] source::Error),
     #[error("{0} still logs in with it")]
     LoggedIn(String),
+    #[error("{}", CopyError::Found)]
+    OtherCopy,
     /// Somebody may still need the credential.
     #[error("{0}")]
     Needed(String),
@@ -74,6 +77,16 @@ enum StepError {
          configuration, let it read the secret there"
     )]
     Copied(String),
+}
+
+impl From<CopyError> for StepError {
+    fn from(error: CopyError) -> Self {
+        match error {
+            CopyError::Manager(error) => error.into(),
+            CopyError::Source(error) => error.into(),
+            CopyError::Found => Self::OtherCopy,
+        }
+    }
 }
 
 impl StepError {
@@ -485,6 +498,11 @@ impl<M: Managers, S: Sources> SecretWorker<M, S> {
                 self.is_info_stale = true;
             }
             Err(StepError::Manager(error @ ManagerError::Unreachable(_))) => return Err(error),
+            // No backoff, because the rotation should follow soon after the other copy has gone.
+            Err(error @ StepError::OtherCopy) => {
+                self.problems.push(format!("cannot create a credential: {error}"));
+                return Ok(());
+            }
             Err(error) => {
                 if let Some(run) = run {
                     let latest = self.managers.rotation_info(&self.name).await?;
@@ -537,6 +555,9 @@ impl<M: Managers, S: Sources> SecretWorker<M, S> {
         is_leaked: bool,
         started_run: &mut Option<String>,
     ) -> Result<(), StepError> {
+        if !is_leaked {
+            self.require_precedence().await?;
+        }
         let reply = self.step(Step::Begin(Begin::default())).await?;
         *started_run = Some(reply.run.clone());
         let run = parse_run(&reply)?;
@@ -558,7 +579,7 @@ impl<M: Managers, S: Sources> SecretWorker<M, S> {
         };
         let NewCredential { id, value, expires } = self.call_source(&request).await?;
 
-        let test = TestRequest { id, value, settings };
+        let test = TestRequest { id, value, now: is_leaked, settings };
         if let Err(error) = self.call_source(&test).await {
             // Nobody will get this credential. If revoking it fails, the next comparison finds it.
             if !request.keep.contains(&test.id) {
@@ -567,7 +588,7 @@ impl<M: Managers, S: Sources> SecretWorker<M, S> {
             return Err(error.into());
         }
 
-        let TestRequest { id, value, settings } = test;
+        let TestRequest { id, value, settings, .. } = test;
         let created = NewCredential { id, value, expires };
         let proof = LoginProof::before_delivery(&*self.sources, &self.section, &created.id).await;
         let version = self.managers.deliver(&self.name, &run, &created).await?;
@@ -576,8 +597,10 @@ impl<M: Managers, S: Sources> SecretWorker<M, S> {
         tracing::info!(secret = %self.name, version, credential = created.id, "created, tested and delivered a credential");
 
         let is_compared = self.sources.compare_interval(&self.section).is_some();
-        self.delivered = is_compared
-            .then_some((version, TestRequest { id: created.id, value: created.value, settings }));
+        self.delivered = is_compared.then_some((
+            version,
+            TestRequest { id: created.id, value: created.value, now: false, settings },
+        ));
         Ok(())
     }
 
@@ -599,6 +622,10 @@ impl<M: Managers, S: Sources> SecretWorker<M, S> {
             tracing::warn!(secret = %self.name, "{text}");
         }
         Ok(())
+    }
+
+    async fn require_precedence(&self) -> Result<(), CopyError> {
+        require_precedence(&*self.managers, &*self.sources, &self.name, &self.section).await
     }
 
     async fn step(&self, step: Step) -> Result<RotateAtSourceReply, ManagerError> {

@@ -10,8 +10,8 @@ use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::time::{Duration, Instant};
 
 use keyhole_rotator::contract::{
-    EndRequest, MakeRequest, NewCredential, RunNumber, Settings, SourceRequest, TestRequest,
-    UsedBy, UsedRequest,
+    EndRequest, MakeRequest, MeetRequest, NewCredential, Presence, RunNumber, Settings,
+    SourceRequest, TestRequest, UsedBy, UsedRequest,
 };
 use keyhole_rotator::source::{self, Error, SourcePaths};
 use keyhole_secmem::SecretBytes;
@@ -52,7 +52,8 @@ impl Source {
 
     async fn test(&self, id: &str, value: &[u8]) -> Result<(), Error> {
         let value = SecretBytes::copy_and_wipe(&mut value.to_vec()).unwrap();
-        let request = TestRequest { id: id.into(), value, settings: self.settings.clone() };
+        let request =
+            TestRequest { now: false, id: id.into(), value, settings: self.settings.clone() };
         self.call(&request).await.map(drop)
     }
 
@@ -224,6 +225,38 @@ async fn mariadb_satisfies_the_contract() {
 #[ignore = "needs root, PostgreSQL, MariaDB and Redis"]
 async fn redis_satisfies_the_contract() {
     check_contract(Kind::Redis).await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+#[ignore = "needs root, PostgreSQL, MariaDB and Redis"]
+async fn rotators_of_the_same_roles_see_each_other() {
+    for kind in KINDS {
+        let server = Server::start(kind);
+        let source = Source { kind, settings: server.settings() };
+        let mut other_roles = server.settings();
+        other_roles.insert("roles".into(), json!(["x", "y"]));
+        let meet = async |show, settings| {
+            source.call(&MeetRequest { show, settings }).await.unwrap().present
+        };
+        let look = async {
+            loop {
+                if let [found] = meet(None, server.settings()).await[..] {
+                    break (found, meet(None, other_roles).await);
+                }
+            }
+        };
+        let (found, of_other_roles) = tokio::select! {
+            _ = meet(Some(Presence { process: u64::MAX, running_seconds: 100 }), server.settings()) => {
+                panic!("{kind:?} has not shown the rotator")
+            }
+            seen = look => seen,
+        };
+        assert!(
+            found.process == u64::MAX && (100..=120).contains(&found.running_seconds),
+            "{found:?}"
+        );
+        assert_eq!(of_other_roles, []);
+    }
 }
 
 #[tokio::test(flavor = "multi_thread")]

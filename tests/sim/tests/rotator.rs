@@ -107,7 +107,7 @@ impl Inner {
                 _ => Err("the login failed".to_owned()),
             },
             Verb::Used => Ok(json!({"by": []})),
-            Verb::List | Verb::Adopt | Verb::Fetch => {
+            Verb::List | Verb::Adopt | Verb::Meet | Verb::Fetch => {
                 panic!("{verb} went to a source whose section has no 'compare'")
             }
             Verb::End => {
@@ -217,9 +217,11 @@ impl Managers for World {
                 inner.source(SourceStep::Failed { problem })?;
                 Ok(RotateAtSourceReply::default())
             }
-            Step::Watch(_) | Step::Unproven(_) | Step::Proven(_) | Step::SetStopped(_) => {
-                Ok(RotateAtSourceReply::default())
-            }
+            Step::Watch(_)
+            | Step::FindProcess(_)
+            | Step::Unproven(_)
+            | Step::Proven(_)
+            | Step::SetStopped(_) => Ok(RotateAtSourceReply::default()),
             Step::Deliver(_) => Err("deliver has a function of its own".to_owned()),
         };
         self.with_latency(work).await.map_err(ManagerError::Refused)

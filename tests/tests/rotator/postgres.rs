@@ -8,7 +8,9 @@ use std::process::Command;
 use std::time::Duration;
 
 use keyhole_tests::systemd::Systemd;
-use keyhole_tests::{Daemon, Machine, TestEnv, free_address, is_soak, keyhole_binary, wait};
+use keyhole_tests::{
+    Cluster, Daemon, Machine, TestEnv, free_address, is_soak, keyhole_binary, wait,
+};
 use rustix::process::Signal;
 
 /// Two racing rotators need several passes.
@@ -476,6 +478,123 @@ fn the_old_password_stays_until_somebody_logs_in_with_the_new_one() {
         old => Err(old),
     });
     assert!(!cluster.keyhole(["status"]).stdout.contains("NO LOGIN"));
+}
+
+#[test]
+#[ignore = "needs root"]
+fn a_forced_value_does_not_cost_the_only_password_that_works() {
+    let shop = PostgresFixture::open();
+    let cluster = &shop.machine.cluster;
+    let _rotator = shop.rotator();
+    shop.machine.wait_until("the first credential", || shop.list("{{.Version}}") == "1\n");
+    shop.machine.service("web", &["source=db,reads=each-use"]);
+    let first = shop.read("web");
+    assert!(cluster.refused_with(["secret", "rotate", "db", "-"], b"own").contains("--force"));
+    cluster.ok_with(["secret", "rotate", "--force", "db", "-"], b"own");
+
+    shop.machine.wait_until("the problem", || {
+        cluster.keyhole(["status", "--format=json"]).stdout.contains("written by hand")
+    });
+    shop.query(&first, "db", "SELECT 1").unwrap();
+    cluster.ok(["secret", "rotate", "--now", "db"]);
+    shop.query(&first, "db", "SELECT 1").unwrap_err();
+    shop.query(&shop.read("web"), "db", "SELECT 1").unwrap();
+}
+
+#[test]
+#[ignore = "needs root"]
+fn now_revokes_what_it_can_and_fails_for_a_server_that_it_cannot_reach() {
+    let shop = PostgresFixture::open();
+    let file = shop.dir.join("rotator.toml");
+    let down = free_address();
+    fs::write(&file, fs::read_to_string(&file).unwrap() + &format!("replicas = [\"{down}\"]\n"))
+        .unwrap();
+    let _rotator = shop.rotator();
+    shop.machine.wait_until("the first credential", || shop.list("{{.Version}}") == "1\n");
+    shop.machine.service("web", &["source=db,reads=each-use"]);
+    let first = shop.read("web");
+
+    let output = shop.machine.cluster.keyhole(["secret", "rotate", "--now", "db"]);
+    assert_eq!(output.code, 1, "{output:?}");
+    let said = output.stderr;
+    assert!(
+        said.contains(&format!("may still accept the password: PostgreSQL at {down}")),
+        "{said}"
+    );
+    shop.query(&first, "db", "SELECT 1").unwrap_err();
+    shop.query(&shop.read("web"), "db", "SELECT 1").unwrap();
+}
+
+/// A manager that has started from a snapshot of the original's data.
+fn boot_copy(original: &mut Cluster) -> Cluster {
+    let mut copy = Cluster::start();
+    copy.stop(Signal::TERM);
+    original.stop(Signal::TERM);
+    fs::remove_dir_all(copy.data()).unwrap();
+    assert!(
+        Command::new("cp")
+            .arg("-a")
+            .args([original.data(), copy.data()])
+            .status()
+            .unwrap()
+            .success()
+    );
+    // A copy that finds its original at the stored address refuses to start.
+    copy.resume();
+    original.resume();
+    copy
+}
+
+#[test]
+#[ignore = "needs root"]
+fn a_booted_copy_changes_nothing_while_the_rotator_of_its_original_lives() {
+    let mut shop = PostgresFixture::open();
+    let file = shop.at("rotator.toml");
+    // This address leads to the same server, and does not count as local.
+    let settings = fs::read_to_string(&file).unwrap().replace("127.0.0.1", "0.0.0.0");
+    let settings = settings.replace(&shop.machine.secret_path("pg-admin"), &shop.at("admin.conf"));
+    fs::write(&file, settings + "sslmode = \"disable\"\ncompare = \"1s\"\n").unwrap();
+    let start = |cluster: &Cluster| {
+        Daemon::start(
+            cluster.test_env(),
+            "rotator",
+            cluster.command(["rotator", "run", "--file", &file]),
+        )
+    };
+    let wait_for = |cluster: &Cluster, text: &str| {
+        wait::until_within(MINUTE, text, || {
+            let list = cluster.ok([
+                "rotator",
+                "ls",
+                "--file",
+                &file,
+                "--format",
+                "version {{.Version}}: {{.Problem}}",
+            ]);
+            if list.contains(text) { Ok(()) } else { Err(list) }
+        });
+    };
+    let oldest = start(&shop.machine.cluster);
+    wait_for(&shop.machine.cluster, "version 1:");
+    let before = boot_copy(&mut shop.machine.cluster);
+    shop.machine.cluster.ok(["secret", "rotate", "db"]);
+    let after = boot_copy(&mut shop.machine.cluster);
+
+    let roles = shop.as_admin(DUMP_ROLES);
+    for copy in [&before, &after] {
+        let _rotator = start(copy);
+        copy.ok(["secret", "rotate", "--wait=false", "db"]);
+        wait_for(copy, "cannot create a credential: the rotator of another copy");
+        let check = copy.keyhole(["rotator", "check", "--file", &file]);
+        assert!(check.code == 1 && check.stderr.contains("another copy"), "{check:?}");
+        assert_eq!(shop.as_admin(DUMP_ROLES), roles);
+    }
+
+    // The older rotator of the same cluster holds nobody up.
+    shop.machine.cluster.ok(["rotator", "check", "--file", &file]);
+    drop(oldest);
+    let _survivor = start(&before);
+    wait_for(&before, "version 2:");
 }
 
 #[test]

@@ -518,3 +518,25 @@ fn a_leaked_value_returns_only_beside_a_new_one() {
         shop.status()
     );
 }
+
+#[test]
+#[ignore = "needs root"]
+fn a_credential_in_place_of_a_path_is_not_repeated() {
+    let cluster = keyhole_tests::Cluster::start();
+    let file = cluster.test_env().dir().join("rotator.toml");
+    for section in [
+        "[\"a.*\"]\nsource = 'vault'\naddress = 'http://127.0.0.1:1'\npath = 'secret/a'\nadmin",
+        "[\"a.*\"]\nsource = 'sops'\npath = '/dev/null'\nadmin",
+        "[a]\nsource = 'postgres'\nhost = '127.0.0.1:1'\nroles = ['a', 'b']\nadmin",
+    ] {
+        for credential in ["hvs.TYPED", "/TYPED/x+y="] {
+            std::fs::write(&file, format!("{section} = '{credential}'\n")).unwrap();
+            let output = cluster.keyhole(["rotator", "check", "--file", file.to_str().unwrap()]);
+            let said = output.stdout + &output.stderr;
+            assert!(
+                said.contains("must be the path of a file") && !said.contains("TYPED"),
+                "{said}"
+            );
+        }
+    }
+}

@@ -7,6 +7,7 @@ use std::time::Duration;
 use keyhole_client::manager::ManagerClient;
 use keyhole_client::secrets::{self, rollouts};
 use keyhole_domain::rollback_command;
+use keyhole_domain::rotator::MAY_STILL_ACCEPT;
 use keyhole_proto::v1::{self, rollout_info::Phase};
 use keyhole_terminal::console::Console;
 use keyhole_terminal::failure::Failure;
@@ -97,8 +98,9 @@ async fn watch_rotations(
         })
         .collect();
     let mut patience = Patience::new(timeout);
+    let mut unrevoked = Vec::new();
     while !watches.is_empty() {
-        match poll_rotations(&mut watches, manager, console).await {
+        match poll_rotations(&mut watches, &mut unrevoked, manager, console).await {
             Ok(()) => patience.note_answer(),
             Err(failure) => match failure.grpc_code() {
                 Some(code) if patience.reconnect(manager, code).await => {}
@@ -119,12 +121,17 @@ async fn watch_rotations(
         }
         sleep(POLL_INTERVAL).await;
     }
-    Ok(())
+    if unrevoked.is_empty() {
+        return Ok(());
+    }
+    let text = "the new password is delivered, but the old one is not known to be revoked everywhere; once every server is listed and reachable, the rotator catches up, and 'keyhole rotator check' confirms it";
+    Err(Failure::new(text).with_details(unrevoked))
 }
 
-/// Reports what is new, and removes the watches of finished rotations.
+/// Reports what is new, and removes the watches of finished rotations. Adds to `unrevoked` where `--now` has failed.
 async fn poll_rotations(
     watches: &mut BTreeMap<String, RotationWatch>,
+    unrevoked: &mut Vec<String>,
     manager: &mut ManagerClient,
     console: &mut Console,
 ) -> Result<(), Failure> {
@@ -139,6 +146,7 @@ async fn poll_rotations(
         let is_finished = watch.report_progress(rotation, manager, console).await?;
         if is_finished {
             finished.push(id.clone());
+            unrevoked.append(&mut watch.unrevoked);
         }
     }
     watches.retain(|id, _| !finished.contains(id));
@@ -167,6 +175,8 @@ struct RotationWatch {
     restart_warnings: BTreeSet<String>,
     /// Programs that still had the old version when `--now` revoked it.
     locked_out: Vec<String>,
+    /// The servers that `--now` has not reached.
+    unrevoked: Vec<String>,
 }
 
 impl RotationWatch {
@@ -192,6 +202,7 @@ impl RotationWatch {
             warned_no_rotator: false,
             restart_warnings: BTreeSet::new(),
             locked_out: Vec::new(),
+            unrevoked: Vec::new(),
         }
     }
 
@@ -244,7 +255,10 @@ impl RotationWatch {
             let stored =
                 rotation.credentials.iter().find(|credential| credential.version == version);
             let warnings = stored.map_or(&[][..], |credential| &credential.warnings);
+            let is_failure =
+                |text: &String| self.revoke_immediately && text.starts_with(MAY_STILL_ACCEPT);
             let reason = match (self.revoke_immediately, warnings.is_empty()) {
+                (true, _) if warnings.iter().any(is_failure) => ", but not everywhere",
                 (true, _) => "",
                 (false, true) => ": no longer in use",
                 (false, false) => ": no longer used to log in",
@@ -253,7 +267,8 @@ impl RotationWatch {
                 "{name}: version {version} ({id}) revoked after {elapsed}{reason}"
             ))?;
             for text in warnings {
-                console.warn(&format!("{name}: version {version} ({id}): {text}"));
+                let line = format!("{name}: version {version} ({id}): {text}");
+                if is_failure(text) { self.unrevoked.push(line) } else { console.warn(&line) }
             }
             for user in std::mem::take(&mut self.locked_out) {
                 console.warn(&format!(

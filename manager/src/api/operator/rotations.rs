@@ -27,6 +27,7 @@ use super::write::{
 use crate::authz::{Authorized, AuthorizedOperator, act};
 use crate::clock;
 use crate::manager::{AppliedCommand, Manager, entropy};
+use crate::peer_reports::ClusterSessions;
 use crate::rollouts::sanitize;
 use crate::status::{invalid, rejected};
 use crate::values::{input_opener, open_sent};
@@ -158,6 +159,10 @@ pub(super) async fn step(
             manager.rotators.record(name.clone(), watch);
             Ok(v1::RotateAtSourceReply::default())
         }
+        Step::FindProcess(process) => {
+            let is_known = ClusterSessions::gather_detailed(manager).await.knows_rotator(process);
+            Ok(v1::RotateAtSourceReply { is_known, ..Default::default() })
+        }
         Step::Unproven(unproven) => {
             manager.rotators.record_unproven(name.clone(), unproven);
             Ok(v1::RotateAtSourceReply::default())
@@ -232,7 +237,9 @@ async fn revoke(
         Some(matches!(credential.life, CredentialStatus::Revoking { .. }))
     });
     let mut reply = v1::RotateAtSourceReply::default();
-    if !is_immediate && is_decided != Some(true) {
+    if !is_immediate && manager.view(by, |state| state.lacks_credential(id)) {
+        reply.needed_by = "the current version was written by hand, so this may be the only credential that works; roll back to it, or let 'keyhole secret rotate' create a new one".to_owned();
+    } else if !is_immediate && is_decided != Some(true) {
         if !unused {
             reply = usage(manager, by, id, Some(version)).await;
         }

@@ -5,6 +5,7 @@
 
 use std::sync::Arc;
 
+use keyhole_domain::rotator::MAY_STILL_ACCEPT;
 use keyhole_proto::v1::rotate_at_source_request::{
     Begin, End as EndStep, Ended as EndedStep, Step,
 };
@@ -14,7 +15,6 @@ use super::{SecretWorker, StepError, parse_run};
 use crate::config::Section;
 use crate::contract::{CredentialUser, EndAnswer, EndRequest, RunNumber, UsedBy, UsedRequest};
 use crate::rules::{self, AwaitedLogin};
-use crate::source;
 use crate::work::logins::LoginWatch;
 use crate::work::parties::{ManagerError, Managers, Sources};
 
@@ -284,7 +284,8 @@ impl<M: Managers, S: Sources> SecretWorker<M, S> {
         if revoked.closed > 0 {
             text += &format!("; {} sessions were closed", revoked.closed);
         }
-        for warning in revoked.warnings.into_iter().chain(self.unprotected.clone()) {
+        let unprotected = self.unprotected.iter().map(|text| format!("{MAY_STILL_ACCEPT}: {text}"));
+        for warning in revoked.warnings.into_iter().chain(unprotected) {
             text += &format!("; {warning}");
             warnings.push(warning);
         }
@@ -377,14 +378,17 @@ impl<M: Managers, S: Sources> SecretWorker<M, S> {
         id: &str,
         run: RunNumber,
         urgency: Urgency,
-    ) -> Result<EndAnswer, source::Error> {
-        self.call_source(&EndRequest {
+    ) -> Result<EndAnswer, StepError> {
+        if urgency == Urgency::Normal {
+            self.require_precedence().await?;
+        }
+        let request = EndRequest {
             id: id.to_owned(),
             run,
             now: urgency == Urgency::Immediate,
             settings: self.section.settings.clone(),
-        })
-        .await
+        };
+        Ok(self.call_source(&request).await?)
     }
 }
 
