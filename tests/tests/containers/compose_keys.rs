@@ -42,18 +42,17 @@ fn only_a_restored_or_renamed_project_is_asked_about_its_keys() {
     ok(&format!(
         "cd restored && echo y | script -qec '{UP}' /dev/null && keyhole secret inspect restored_key"
     ));
-    let said = ok(&format!("cd volume && {UP}"));
-    assert!(said.contains("warning: project volume already has files in the volume"), "{said}");
+    let said = ok(&format!("cd volume && ! KEYHOLE_NEW_KEYS=other {UP}"));
+    assert!(said.contains("project volume already has files in the volume"), "{said}");
+    ok(&format!("cd volume && KEYHOLE_NEW_KEYS=volume {UP}"));
 
     let read = "docker exec shop-web-1 busybox cat /run/secrets/key";
     let key = ok(read);
     let said = ok(&format!(
-        "cd shop && keyhole docker compose down && cd && mv shop store && cd store && {UP}"
+        "cd shop && keyhole docker compose down && cd && mv shop store && cd store && {UP} || [ $? = 1 ]"
     ));
-    assert!(said.contains("warning: project store seems to be project shop"), "{said}");
-    ok(&format!(
-        "cd store && keyhole docker compose down && sed -i '1i name: shop' compose.yaml && {UP}"
-    ));
+    assert!(said.contains("project store seems to be project shop"), "{said}");
+    ok(&format!("cd store && sed -i '1i name: shop' compose.yaml && {UP}"));
     assert_eq!(ok(read), key);
 
     ok(r"sed -i 's/\[key\]/[{source: later, target: key}]/' store/compose.yaml");

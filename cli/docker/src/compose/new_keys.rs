@@ -1,7 +1,7 @@
 //! Keeps `generate` from silently giving old data a new key (ADR 43).
 //!
 //! A restored or renamed project looks new to the cluster. The signs of its past prove nothing, so a
-//! person is asked, and a script is warned.
+//! person is asked, and a script needs [`ACCEPT_VARIABLE`].
 
 use std::collections::BTreeSet;
 use std::fs;
@@ -25,6 +25,8 @@ use crate::session::DockerSession;
 
 /// The label of a generated secret with the directory that its project had then.
 pub(super) const ORIGIN_LABEL: &str = "keyhole.generated-in";
+/// Names the project that may get new keys. A key in the compose file would stay there, and disable the check.
+const ACCEPT_VARIABLE: &str = "KEYHOLE_NEW_KEYS";
 const GUIDE: &str = "'Old data needs its old keys' in docs/reference/containers.md";
 
 /// A project that may be this one under its previous name.
@@ -34,7 +36,7 @@ struct Predecessor {
     is_left_running: bool,
 }
 
-/// Asks or warns if a project with generated secrets is new to the cluster, but does not look new,
+/// Asks or fails if a project with generated secrets is new to the cluster, but does not look new,
 /// or if such a secret was renamed. It changes nothing.
 pub(super) async fn confirm(
     session: &DockerSession,
@@ -93,7 +95,7 @@ pub(super) async fn confirm(
         }
         (None, Some(place)) => format!(
             "already has files in {place}, but gets new values for {names}. If that data depends on \
-             the old values, restore Keyhole's backup or enter them; see {GUIDE}"
+             the old values, bring them back with 'keyhole secret restore' or from a backup; see {GUIDE}"
         ),
         (None, None) => return Ok(()),
     };
@@ -101,12 +103,17 @@ pub(super) async fn confirm(
 }
 
 fn ask(project: &str, doubt: &str) -> Result<(), Failure> {
+    if std::env::var_os(ACCEPT_VARIABLE).is_some_and(|accepted| accepted == project) {
+        return Ok(());
+    }
     let mut console = Console::stdio();
     if console.is_interactive() {
         return prompt::confirm(&mut console, &format!("Project {project} {doubt}."));
     }
-    console.warn(&format!("project {project} {doubt}"));
-    Ok(())
+    Err(Failure::declined(format!(
+        "project {project} {doubt}. Nothing was changed; to accept new values, repeat this command \
+         once with {ACCEPT_VARIABLE}={project} in its environment"
+    )))
 }
 
 /// Describes a file whose secret is about to be replaced by a newly generated one.
