@@ -329,7 +329,7 @@ fn an_attempt_does_not_make_a_late_change_count_as_working() {
 }
 
 proptest! {
-    #![proptest_config(ProptestConfig { failure_persistence: None, rng_seed: RngSeed::Fixed(0), ..ProptestConfig::default() })]
+    #![proptest_config(ProptestConfig { failure_persistence: None, rng_seed: RngSeed::Fixed(1), ..ProptestConfig::default() })]
 
     #[test]
     fn rollouts_are_paced_tell_the_truth_and_finish_by_themselves(scenario in scenario()) {
