@@ -13,6 +13,8 @@ use parking_lot::Mutex;
 use rustix::net::{AddressFamily, SocketAddrUnix, SocketFlags, SocketType};
 use serde::Deserialize;
 
+use super::clock::now;
+
 const INSPECT_TIMEOUT: Duration = Duration::from_secs(2);
 /// The engine answers when the container has stopped within its own timeout, and has started again.
 const RESTART_TIMEOUT: Duration = Duration::from_secs(3600);
@@ -24,6 +26,8 @@ const MAX_ANSWER_BYTES: u64 = 16 << 20;
 const NANOS_PER_SECOND: u64 = 1_000_000_000;
 /// A stop may take this many seconds between its signal and the exit.
 const STOP_SECONDS: u64 = 60;
+/// A later signal is meant for another run of the container.
+const LOG_DELAY_SECONDS: u64 = 10;
 /// `docker kill` with one of these asks for no stop.
 const RELOAD_SIGNALS: [i32; 3] = [libc::SIGHUP, libc::SIGUSR1, libc::SIGUSR2];
 
@@ -281,6 +285,9 @@ pub fn answers_ping(socket: &Path) -> bool {
 
 /// Whether the engine has signalled a container shortly before its exit, as `docker stop` does.
 /// Many programs then exit with an error. `stop_signal` is `None` if the container has been removed.
+///
+/// The container must have been inspected since its exit. A busy engine logs the signal long after the
+/// exit, but keeps the container locked until then.
 pub fn was_stopped(
     socket: &Path,
     id: &str,
@@ -289,9 +296,7 @@ pub fn was_stopped(
     exited_at: Timestamp,
 ) -> io::Result<Verdict> {
     let since = started_at.0.max(exited_at.0.saturating_sub(STOP_SECONDS * NANOS_PER_SECOND));
-    // The engine may log the signal just after the exit. If `until` is in the future, the engine
-    // waits for it.
-    let until = exited_at.0 + NANOS_PER_SECOND / 10;
+    let until = now().0.min(exited_at.0 + LOG_DELAY_SECONDS * NANOS_PER_SECOND);
     let [since, until] =
         [since, until].map(|at| format!("{}.{:09}", at / NANOS_PER_SECOND, at % NANOS_PER_SECOND));
     let filters = format!(r#"{{"container":["{id}"],"event":["kill","die"]}}"#);
@@ -301,20 +306,19 @@ pub fn was_stopped(
         &format!("GET /events?since={since}&until={until}&filters={filters}"),
         INSPECT_TIMEOUT,
     )?;
-    // An engine forgets its events when it restarts, so only the exit's own event shows that none is lost.
-    let mut verdict = Verdict::Unknown;
     for event in events.lines().filter_map(|line| serde_json::from_str::<Event>(line).ok()) {
         let signal = event.actor.attributes.get("signal").and_then(|number| number.parse().ok());
         let is_reload = signal
             .zip(stop_signal)
             .is_some_and(|(sent, stop)| sent != stop && RELOAD_SIGNALS.contains(&sent));
         if event.action == "die" {
-            verdict = Verdict::No;
+            return Ok(Verdict::No);
         } else if !is_reload {
             return Ok(Verdict::Yes);
         }
     }
-    Ok(verdict)
+    // An engine forgets its events when it restarts, so only the exit's own event shows that none is lost.
+    Ok(Verdict::Unknown)
 }
 
 /// Sends a method and a path, and returns the body of the answer.

@@ -21,6 +21,11 @@ const SHELL: &str = "[Service]
 ExecStart=/bin/sh -c 'keyhole run --service web -- sh /tmp/test/app /tmp/test/typed & wait'
 ";
 
+/// On a busy machine, a container exits long before its engine learns that the signal was sent.
+const SLOW_RUNC: &str = r#"#!/bin/sh
+case " $* " in *" kill "*) /usr/sbin/runc "$@" && exec sleep 0.5 ;; esac
+exec /usr/sbin/runc "$@""#;
+
 fn boot(test_env: &TestEnv, units: &[(&str, &str)]) -> Systemd {
     let systemd = Systemd::boot(test_env, units);
     std::fs::write(systemd.dir().join("app"), APP).unwrap();
@@ -146,6 +151,8 @@ fn a_hung_engine_delays_only_the_restarts_and_a_deliberate_stop_is_no_failure() 
     let systemd = boot(&test_env, &[("wrapped.service", &unit)]);
     // Many programs exit with an error when they are stopped.
     std::fs::write(systemd.dir().join("app"), APP.replace("exit' TERM", "exit 1' TERM")).unwrap();
+    std::fs::write(systemd.dir().join("runc"), SLOW_RUNC).unwrap();
+    systemd.ok("install /tmp/test/runc /usr/local/sbin/");
     systemd.start_docker();
     systemd.ok("docker volume create -d keyhole web && systemctl start wrapped");
     systemd.ok(&format!("docker run -d --name plain {options} /t/plain && docker run -d --rm --name once {options} /t/once"));
