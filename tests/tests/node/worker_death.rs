@@ -17,6 +17,7 @@ use rustix::process::{Pid, Signal, kill_process};
 
 const FILES: u32 = 4;
 const READERS: u32 = 100;
+const CYCLE_COUNT: usize = MIN_SEQUENCES + FILES as usize;
 
 /// Kills the worker and waits for the next worker. Returns how long that took.
 fn kill_worker(node: &Node) -> Duration {
@@ -67,7 +68,7 @@ fn a_hundred_readers_notice_no_worker_crash() {
         cgroup: Some(task.cgroup()),
         mount: node.mount(),
         threads: READERS,
-        cycles_slot: None,
+        cycles_slot: Some(CYCLE_COUNT),
         views: vec![ExpectedView {
             files: (0..FILES).map(|n| (name(n), n)).collect(),
             listing: (0..FILES).map(name).collect(),
@@ -100,6 +101,11 @@ fn a_hundred_readers_notice_no_worker_crash() {
         }
         assert!(!readers.has_exited(), "after {number} deaths: {:?}", readers.finish());
     }
+    // A slow machine gets through the kills with fewer reads.
+    wait::until("enough reads", || {
+        let cycles = counters.get(CYCLE_COUNT);
+        (cycles > 1_500 || readers.has_exited()).ok_or(format!("{cycles} cycles"))
+    });
     counters.set(STOP, 1);
     let report = readers.finish();
     println!("{kills} deaths and one more without a manager: {report:?}");
