@@ -487,6 +487,7 @@ fn side_effects_of_a_services_change_need_confirmation() {
         (&format!("service apply -f {}", file.display()), "loses copy now"),
         ("service update web --constraint-add node.hostname==other", "loses its files now: node"),
         ("service update web --pods-add shop/web", "loses its files now: service web is only"),
+        ("service update web --secret-rm copy --constraint-add node.hostname==other", "its files"),
     ] {
         let (shown, done) = run_with_confirmation(cluster, words, "n\n");
         assert!(!done && shown.contains(loss), "{words}: {shown}");
@@ -496,7 +497,7 @@ fn side_effects_of_a_services_change_need_confirmation() {
         assert!(script.code == 0 && script.stderr.contains(loss), "{words}: {script:?}");
         assert!(run_with_confirmation(cluster, "service rollback web", "").1);
     }
-    for options in ["--constraint-add node.hostname!=other", "--secret-rm pw --pods-add shop/web"] {
+    for options in ["--constraint-add node.hostname!=other", "--secret-rm pw --label-add a=b"] {
         assert!(run_with_confirmation(cluster, &format!("service update web {options}"), "").1);
     }
 }

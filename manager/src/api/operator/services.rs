@@ -66,10 +66,9 @@ pub(super) async fn update(
     check_on_rotate(&request.label_add).map_err(to_status)?;
     // Docker replaces the containers, and nothing may hold up a revocation.
     let is_deployment = request.keep_running || request.label_add.contains_key(DOCKER_RECORD_LABEL);
-    let is_purpose = is_deployment
-        || request.secret_rm.len() > request.secret_add.len()
-        || !request.pods_rm.is_empty();
-    let doubt = if is_purpose { Doubt::Purpose } else { Doubt::Mistake };
+    let is_revocation =
+        request.secret_rm.len() > request.secret_add.len() || !request.pods_rm.is_empty();
+    let doubt = if is_deployment { Doubt::Purpose } else { Doubt::Mistake };
     let consent = Consent { is_interactive: false, ..preview::consent(request.consent) };
     let update = async |secret_add: Vec<v1::GrantInput>| {
         let args = update_args(&request, &secret_add);
@@ -77,12 +76,17 @@ pub(super) async fn update(
             let planned = manager.read_scoped(by, |scoped| {
                 let service = scoped.find_service(&request.service, LookupIntent::Change)?;
                 let warnings = args.ambiguous_removals(scoped, service);
-                Ok((service.id, args.command(scoped, service)?, warnings))
+                let placement = args.only_placement().command(scoped, service).ok();
+                Ok((service.id, args.command(scoped, service)?, placement, warnings))
             });
-            let (id, command, warnings) = planned.map_err(to_status)?;
+            let (id, command, placement, warnings) = planned.map_err(to_status)?;
             let mut doubts = preview::leaked_pins(manager, by, &command)?;
             if !request.is_loss_expected {
-                doubts.extend(preview::file_loss(manager, by, [&command]).map(doubt));
+                // A revocation does not excuse a typo in a constraint of the same command.
+                let is_meant =
+                    is_revocation && preview::file_loss(manager, by, &placement).is_none();
+                let loss = preview::file_loss(manager, by, [&command]);
+                doubts.extend(loss.map(if is_meant { Doubt::Purpose } else { doubt }));
             }
             if !secret_add.is_empty() {
                 doubts.extend(preview::split_pairs(manager, by, &command)?.into_iter().map(doubt));

@@ -168,6 +168,12 @@ impl UpdateArgs<'_> {
         Ok(Command::UpdateService { id: service.id, expected: service.index, spec, running })
     }
 
+    /// The part of this update that says where the service runs, without `--pods-rm`.
+    pub fn only_placement(&self) -> Self {
+        let &Self { constraint_rm, constraint_add, pods_add, node_add, any_node, .. } = self;
+        Self { constraint_rm, constraint_add, pods_add, node_add, any_node, ..Self::default() }
+    }
+
     /// Warns of each `--secret-rm` that may have meant one file, but is also the secret of others.
     pub fn ambiguous_removals(&self, scoped: ScopedState<'_>, service: &Service) -> Vec<String> {
         let Service { name, spec, .. } = service;
