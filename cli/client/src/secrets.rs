@@ -203,7 +203,7 @@ pub fn refusal_for(items: &[SealedItem]) -> impl Fn(Status) -> Failure + use<> {
 }
 
 /// Removes a secret, also if previous specs of services have it. These services can no longer be
-/// rolled back, and the result has their names.
+/// rolled back, which the first warning says.
 pub async fn remove(
     manager: &mut ManagerClient,
     secret: &str,
@@ -211,11 +211,12 @@ pub async fn remove(
 ) -> Result<v1::Removed, Failure> {
     let request =
         v1::RemoveSecretRequest { secret: secret.to_owned(), forget_previous: true, purge };
-    Ok(manager.api.remove_secret(request).await?.into_inner())
+    let mut removed = manager.api.remove_secret(request).await?.into_inner();
+    removed.warnings.splice(..0, lost_rollback_warning(&removed));
+    Ok(removed)
 }
 
-/// Says which services can no longer be rolled back after [`remove`]. `None` if all can.
-pub fn lost_rollback_warning(removed: &v1::Removed) -> Option<String> {
+fn lost_rollback_warning(removed: &v1::Removed) -> Option<String> {
     let services = match removed.services.as_slice() {
         [] => return None,
         [service] => format!("service {service}"),

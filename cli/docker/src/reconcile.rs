@@ -7,7 +7,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
 use keyhole_client::manager::{ManagerClient, failure_about, object_request};
-use keyhole_client::secrets::{self, AppliedSecret, apply, lost_rollback_warning, remove};
+use keyhole_client::secrets::{self, AppliedSecret, apply, remove};
 use keyhole_domain::{ImportedVersions, MAX_REQUEST_BYTES};
 use keyhole_proto::v1;
 use keyhole_secmem::SecretBytes;
@@ -203,9 +203,7 @@ impl<'a> Reconciler<'a> {
             self.release_secret(secret).await?;
             result = remove(&mut self.manager, secret, false).await;
         }
-        if let Some(warning) = lost_rollback_warning(&result?) {
-            self.session.warn(&warning);
-        }
+        result?.warnings.iter().for_each(|warning| self.session.warn(warning));
         Ok(())
     }
 

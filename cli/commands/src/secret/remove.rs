@@ -5,7 +5,7 @@ use std::pin::Pin;
 use clap::Args;
 use keyhole_client::manager::{ManagerClient, object_request};
 use keyhole_client::options::global::GlobalOptions;
-use keyhole_client::secrets::{lost_rollback_warning, remove};
+use keyhole_client::secrets::remove;
 use keyhole_domain::PROJECT_LABEL;
 use keyhole_proto::v1;
 use keyhole_terminal::console::{Console, for_each};
@@ -59,9 +59,6 @@ impl SecretRmArgs {
                 Ok(removed) => removed,
                 Err(failure) => return Err(add_remedy(failure, &mut manager, name).await),
             };
-            if let Some(warning) = lost_rollback_warning(&removed) {
-                console.warn(&warning);
-            }
             removed.warnings.iter().for_each(|warning| console.warn(warning));
             if removed.can_be_restored {
                 // A template is removed before its inputs, and restored after them.

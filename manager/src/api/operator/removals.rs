@@ -28,10 +28,14 @@ pub(super) async fn remove(
     by: &Authorized<act::RemoveSecret>,
     request: v1::RemoveSecretRequest,
 ) -> Reply<v1::Removed> {
-    let (id, name) = find(manager, by, &request.secret).or_else(|not_found| {
-        let archived = manager.read_scoped(by, |scoped| find_archived(scoped, &request.secret));
-        archived.filter(|_| request.purge).map(|(id, name)| (id, name.to_string())).ok_or(not_found)
-    })?;
+    let (id, name) = match find(manager, by, &request.secret) {
+        Err(not_found) if request.purge => {
+            let archived = manager.read_scoped(by, |scoped| find_archived(scoped, &request.secret));
+            let (id, name) = archived.ok_or(not_found)?;
+            (id, name.to_string())
+        }
+        found => found?,
+    };
     let services =
         if request.forget_previous { forget_previous(manager, by, id).await? } else { Vec::new() };
     let has_archive = manager.view(by, State::keeps_removed_secrets);

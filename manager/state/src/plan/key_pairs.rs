@@ -233,11 +233,11 @@ impl KeyPairs {
     ) -> String {
         let [certificate_name, key_name] = pair.map(|id| name(scoped, id));
         let is_written = |id| self.after.contains_key(id);
-        let lacks =
+        let is_written_without =
             |id, has: fn(&PublicKeys) -> bool| self.after.get(&id).is_some_and(|new| !has(new));
-        if lacks(certificate, PublicKeys::may_have_certificate) {
+        if is_written_without(certificate, PublicKeys::may_have_certificate) {
             format!("the new value of {certificate_name} has no certificate, so TLS will fail")
-        } else if lacks(key, PublicKeys::may_have_key) {
+        } else if is_written_without(key, PublicKeys::may_have_key) {
             format!("the new value of {key_name} has no private key, so TLS will fail")
         } else if pair.iter().all(is_written) {
             format!("{} do not match, so TLS will fail", describe(scoped, pair))
