@@ -134,7 +134,8 @@ impl Run {
 
     #[track_caller]
     fn assert(&self, is_true: bool, what: &str) {
-        assert!(is_true, "{what}\n{}", self.transcript.join("\n"));
+        // The cause comes last, because a long log is often cut to its end.
+        assert!(is_true, "{}\n{what}", self.transcript.join("\n"));
     }
 
     fn apply_services(&mut self, text: &str, wait: &str) -> CommandOutput {
@@ -360,16 +361,17 @@ impl Run {
         // A file that a node has replaced meanwhile proves nothing.
         let still_held = self.holdings();
         held.retain(|holding| still_held.contains(holding));
-        let report = format!("{held:?}\n{answers:#?}\n{needed:?}");
+        let report = format!("{held:?}\n{answers:?}\n{needed:?}");
         for holding in &held {
             let is_listed = answers[1].stdout.contains(&hostname(holding.node));
             self.assert(is_listed, &format!("secret access misses a node: {report}"));
-            self.assert(!answers[0].stderr.contains("no task has it"), &report);
+            let is_denied = answers[0].stderr.contains("no task has it");
+            self.assert(!is_denied, &format!("secret status misses a task: {report}"));
         }
         for holding in held.iter().filter(|held| held.version != self.version) {
             self.assert(
                 answers[0].code == 0 && !answers[0].stderr.contains("no task uses"),
-                &report,
+                &format!("secret status misses an old version: {report}"),
             );
             self.assert(answers[3].code == 1, &format!("--wait=read has succeeded: {report}"));
             let is_kept = needed
