@@ -211,6 +211,13 @@ impl UpdaterHandle {
         self.published.borrow().assignment.clone()
     }
 
+    /// Waits until callers see at least this revision.
+    pub async fn wait_for_revision(&self, revision: Revision) -> Result<(), UpdaterGone> {
+        let mut published = self.published.clone();
+        let shown = published.wait_for(|state| state.assignment.revision >= revision).await;
+        shown.map(drop).map_err(|_| UpdaterGone)
+    }
+
     /// Waits until the published revision or the offline cache differs from `known`.
     pub async fn next_report(
         &self,

@@ -155,8 +155,14 @@ impl Agent {
         let mut retry = interval(RETRY_DELAY);
         retry.set_missed_tick_behavior(MissedTickBehavior::Delay);
         let reads = self.reads.clone();
+        let mut polls = Vec::new();
 
         loop {
+            // A poll can overtake the stream's first assignment.
+            let is_due = |(_, question): &mut _| !(self.is_new_stream && is_about_all(question));
+            for (answers, question) in polls.extract_if(.., is_due) {
+                self.reply_to_poll(answers, question);
+            }
             current_addr.clone_from(&link.addr);
             self.spawn_task_calls(&link.client, &mut work);
             let confirmed = *self.confirmed_head.borrow();
@@ -166,7 +172,7 @@ impl Agent {
                         if link.answers.is_closed() {
                             link.answers = open_answers(link.client.clone());
                         }
-                        self.reply_to_poll(link.answers.clone(), question);
+                        polls.push((link.answers.clone(), question));
                     }
                     Ok(Some(chunk)) => *served |= self.on_chunk(&mut link, chunk)?,
                     result => return Err(closed_error(&link.addr, result)),
@@ -415,7 +421,11 @@ impl Agent {
         let health = self.health.clone();
         let unknown_services =
             if question.secret.is_empty() { self.unknown_services.recent() } else { Vec::new() };
+        let seen = self.seen;
         tokio::spawn(async move {
+            if is_about_all(&question) && updater.wait_for_revision(seen).await.is_err() {
+                return;
+            }
             let answer = if question.health.is_empty() {
                 tokio::task::spawn_blocking(move || v1::ReadsAnswer {
                     unknown_services,
@@ -459,6 +469,12 @@ impl Agent {
             ));
         }
     }
+}
+
+/// The answer to such a question lists only the processes whose version differs from that of their
+/// files. With outdated files, it would call old versions current.
+fn is_about_all(question: &v1::ReadsQuestion) -> bool {
+    question.secret.is_empty() && question.health.is_empty()
 }
 
 /// Opens the stream for answers. The sender is closed when the stream has ended, whatever the
