@@ -6,6 +6,7 @@
 //! and never holds a secret value.
 
 mod assignment;
+mod ciphertext;
 mod constraint;
 mod delta;
 mod diagnosis;
@@ -39,6 +40,7 @@ mod version;
 mod window;
 
 pub use assignment::{AssignedGrant, AssignedTask, Assignment, ValueKey};
+pub use ciphertext::encrypting_tool;
 pub use constraint::{Constraint, ConstraintError, NodeFacts};
 pub use delta::{AssignmentDelta, DeltaError};
 pub use diagnosis::Diagnosis;

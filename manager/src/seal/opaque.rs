@@ -4,7 +4,8 @@
 //! anywhere in it. Only a [`WrittenValue`] and a [`TemplateText`] reveal names.
 
 use keyhole_domain::{
-    ParsedTemplate, Placeholder, SecretName, TemplateError, Timestamp, has_stray_newline,
+    ParsedTemplate, Placeholder, SecretName, TemplateError, Timestamp, encrypting_tool,
+    has_stray_newline,
 };
 use keyhole_render::variables::{describe_lost, empties_field};
 use keyhole_render::{TemplateRenderError, is_one_terminated_line, render_template};
@@ -55,6 +56,12 @@ impl OpaqueValue {
     /// Whether it has only white space, as `echo "$UNSET"` prints it, and `before` has more.
     pub(crate) fn blanks(&self, before: &Self) -> bool {
         self.trimmed().is_empty() && !before.trimmed().is_empty()
+    }
+
+    /// The tool whose ciphertext it is, unless `before` is ciphertext too.
+    pub(crate) fn encrypts(&self, before: &Self) -> Option<&'static str> {
+        let was_encrypted = encrypting_tool(before.0.as_slice()).is_some();
+        encrypting_tool(self.0.as_slice()).filter(|_| !was_encrypted)
     }
 
     pub(crate) fn empties_field_of(&self, before: &Self) -> bool {

@@ -109,3 +109,18 @@ fn nothing_empties_a_value_or_half_of_a_login() {
     );
     cluster.ok_with(["secret", "rotate", "--allow-empty", "db", "-"], emptied);
 }
+
+#[test]
+#[ignore = "needs root"]
+fn ciphertext_replaces_no_password() {
+    let cluster = Cluster::start();
+    cluster.ok_with(["secret", "create", "PW", "-"], b"one");
+    assert!(refusal(&cluster, "secret rotate PW -", "\0GITCRYPT\0locked").contains("git-crypt"));
+    let sealed = format!("DOTENV_PUBLIC_KEY=\"03\"\nPW=\"encrypted:{}\"\n", "B".repeat(140));
+    for (file, tool) in [(sealed.as_str(), "dotenvx"), ("\0GITCRYPT\0locked", "git-crypt")] {
+        let output =
+            cluster.keyhole_with("secret import --force --env-file -".split(' '), file.as_bytes());
+        assert!(output.code == 1 && output.stderr.contains(tool), "{output:?}");
+    }
+    assert_eq!(cluster.ok(["secret", "ls", "--format={{.Name}} {{.Version}}"]), "PW 1\n");
+}

@@ -9,7 +9,7 @@ use keyhole_client::manager::{ManagerClient, object_request};
 use keyhole_client::options::global::GlobalOptions;
 use keyhole_client::options::labels::{self, Label};
 use keyhole_client::secrets::{AppliedSecret, SecretChange, apply, item_values, result_lines};
-use keyhole_domain::{SecretName, SectionName, decode_text};
+use keyhole_domain::{SecretName, SectionName, decode_text, encrypting_tool};
 use keyhole_http::ProxySettings;
 use keyhole_launcher::env_file::{self, EnvDialect, EnvVariable, MAX_FILE_BYTES};
 use keyhole_proto::v1;
@@ -200,6 +200,9 @@ impl SecretImportArgs {
     ) -> Result<Vec<NamedItem>, Failure> {
         let file = path.display();
         let bytes = read_env_file(path)?;
+        if let Some(tool) = encrypting_tool(&bytes) {
+            return Err(encrypted_file(path, tool));
+        }
         let dialect = if self.literal { EnvDialect::Literal } else { EnvDialect::Import };
         let text = decode_text(&bytes).map_err(|error| Failure::new(format!("{file}, {error}")))?;
         let variables = env_file::parse(text.as_bytes(), dialect)
@@ -215,10 +218,8 @@ impl SecretImportArgs {
                      differently from Keyhole"
                 ));
             }
-            if value.as_slice().starts_with(b"ENC[AES256_GCM,") {
-                return Err(Failure::new(format!(
-                    "{file} is encrypted with SOPS; use --from sops path={file}"
-                )));
+            if let Some(tool) = encrypting_tool(value.as_slice()) {
+                return Err(encrypted_file(path, tool));
             } else if value.as_slice().is_empty() && self.whole.is_none() {
                 walk.warnings.push(format!("{file}, line {line}: {name} is empty and was skipped"));
                 empty.push(section.name_for(name, ""));
@@ -272,6 +273,16 @@ impl SecretImportArgs {
         }
         Ok(items)
     }
+}
+
+fn encrypted_file(path: &Path, tool: &str) -> Failure {
+    let file = path.display();
+    let remedy = match tool {
+        "SOPS" => format!("use --from sops path={file}"),
+        "dotenvx" => format!("pipe 'dotenvx decrypt --stdout -f {file}' into '--env-file -'"),
+        _ => "decrypt it first".to_owned(),
+    };
+    Failure::new(format!("{file} is encrypted with {tool}; {remedy}"))
 }
 
 async fn has_value(manager: &mut ManagerClient, name: &str) -> Result<bool, Failure> {

@@ -296,8 +296,11 @@ impl<'a> NewVersions<'a> {
         if !may_empty && (is_blank || value.empties_field_of(&before)) {
             let what = if is_blank { "is empty" } else { "empties one of its fields" };
             let option =
-                if options.writer == Writer::Rotator { "" } else { ", which needs --allow-empty" };
+                if options.writer == Writer::Operator { ", which needs --allow-empty" } else { "" };
             mistakes.push(format!("the new value of {name} {what}{option}"));
+        }
+        if let Some(tool) = value.encrypts(&before) {
+            mistakes.push(format!("the new value of {name} is still encrypted with {tool}"));
         }
         if options.writer == Writer::Rotator {
             return Ok(mistakes);
