@@ -40,6 +40,10 @@ impl ImportedVersions {
         self.0.get(origin).copied()
     }
 
+    pub fn origins(self) -> impl Iterator<Item = String> {
+        self.0.into_keys()
+    }
+
     /// The versions of all origins.
     pub fn versions(self) -> impl Iterator<Item = Version> {
         self.0.into_values()

@@ -57,9 +57,9 @@ pub use limits::{
 pub use login_subject::LoginSubject;
 pub use mode::{FileMode, ModeError};
 pub use name::{
-    DATABASE_ADMIN_LABEL, DOCKER_RECORD_LABEL, FOREGROUND_PREFIX, Labels, LabelsError, NameError,
-    OperatorName, PROJECT_LABEL, SERVICE_FILE_LABEL, SWARM_LABEL, SecretName, ServiceName,
-    redact_secret_name,
+    DATABASE_ADMIN_LABEL, DOCKER_RECORD_LABEL, FOREGROUND_PREFIX, LOST_LIMITS_LABEL, Labels,
+    LabelsError, NameError, OperatorName, PROJECT_LABEL, REFUSAL_LABEL_PREFIX, SERVICE_FILE_LABEL,
+    SWARM_LABEL, SecretName, ServiceName, redact_secret_name,
 };
 pub use newline::has_stray_newline;
 pub use on_rotate::{OnRotate, OnRotateError, SignalName};

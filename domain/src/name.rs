@@ -114,6 +114,12 @@ pub const DOCKER_RECORD_LABEL: &str = "keyhole.docker";
 /// The label of a Compose project's database, with the target of its administrator's password.
 pub const DATABASE_ADMIN_LABEL: &str = "keyhole.database-admin";
 
+/// The label of a Compose project's service that lists the limits which an override file has dropped.
+pub const LOST_LIMITS_LABEL: &str = "keyhole.lost-limits";
+
+/// With a host name, the label of a secret that says why it has not taken a project's value there.
+pub const REFUSAL_LABEL_PREFIX: &str = "keyhole.refused-on.";
+
 /// `keyhole docker` holds an empty memfd for each container or service that it runs in the foreground.
 /// Its name is this prefix, and the container's id or the service's name.
 pub const FOREGROUND_PREFIX: &str = "keyhole-runs:";

@@ -99,6 +99,13 @@ groups:
         annotations:
           summary: "A process has tried to open a secret outside its window: an intruder, or a window that is too short"
           description: "To see which, and what to do, run: keyhole status"
+      - alert: KeyholeDeployment
+        expr: max by (job) (keyhole_problems{kind="deployment"}) > 0
+        for: 10m
+        labels: {severity: warning}
+        annotations:
+          summary: "A Compose project runs without a value or a limit that its files ask for"
+          description: "To see which, and what to do, run: keyhole status"
       - alert: KeyholeKeyMismatch
         expr: max by (job) (keyhole_problems{kind="mismatch"}) > 0
         for: 10m
@@ -234,7 +241,7 @@ groups:
         expr: |
           keyhole_problems{
             kind!~"locked|no_quorum|cluster|next_start|no_files|tasks_end|fallback|restart|job_failed|mismatch",
-            kind!~"same_name|stale_token|open_login|late_open|refused|rollout|ended|operator_expired|manager_away",
+            kind!~"same_name|stale_token|open_login|late_open|refused|deployment|rollout|ended|operator_expired|manager_away",
             kind!~"node_away|not_known|rotation|trial|sync|store|shred|quota|backup|still_in_use|root_ca|ends_soon",
             kind!~"no_login|sync_note|node_leaving|rejoined|wide_login|no_sandbox|manual_start|no_node",
             kind!~"not_used|spare_nodes|split_pair|upgrade|not_shown",

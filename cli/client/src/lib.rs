@@ -10,6 +10,7 @@ pub mod credentials;
 mod job;
 pub mod manager;
 pub mod options;
+pub mod places;
 pub mod rotator;
 pub mod seal;
 pub mod secrets;

@@ -20,9 +20,9 @@ use tokio::task::JoinHandle;
 use crate::args::DockerArgs;
 use crate::compose::args::ComposeArgs;
 use crate::compose::extension;
-use crate::compose::project::{self, ComposeProject};
+use crate::compose::project::ComposeProject;
 use crate::compose::resolver::ComposeResolver;
-use crate::compose::rollouts;
+use crate::compose::{down, rollouts};
 use crate::dry_run::DryRun;
 use crate::engine::DockerEngine;
 use crate::foreground::{ForegroundRecords, is_unit_command};
@@ -175,21 +175,27 @@ async fn run_compose(args: DockerArgs, global: &GlobalOptions) -> Result<(), Fai
     let uses_existing = ["start", "restart", "exec"].contains(&command_line.verb.as_str());
     let involves_keyhole =
         command_line.creates_containers() || uses_existing || command_line.verb == "down";
-    if command_line.asks_for_help() || !involves_keyhole {
+    if command_line.asks_for_help() || command_line.has_invalid_boolean() || !involves_keyhole {
         return Err(exec_docker(args.all()));
     }
 
     let mut proxy = Proxy::new(DockerSession::new(DockerEngine::find(&args).await?, global));
     let resolver = ComposeResolver::new(args.global_options(), command_line)?;
-    if uses_existing {
-        return run_compose_proxied(&proxy, &args, |command| resolver.add_arguments(command, None))
-            .await;
-    }
-    if resolver.command_line.verb == "down" {
-        run_to_completion(&mut resolver.original_command(), &mut HandledSignals::install()?)
-            .await?;
-        // The containers are gone, so a failed cleanup does not fail the command.
-        proxy.session.warn_if_failed(project::after_down(&proxy.session, &resolver).await);
+    if !resolver.command_line.creates_containers() {
+        let outcome = if uses_existing {
+            run_compose_proxied(&proxy, &args, |command| resolver.add_arguments(command, None))
+                .await
+        } else {
+            run_to_completion(&mut resolver.original_command(), &mut HandledSignals::install()?)
+                .await
+        };
+        if let Err(failure) = outcome {
+            return Err(resolver.missing_compose().await.unwrap_or(failure));
+        }
+        if !uses_existing {
+            // The containers are gone, so a failed cleanup does not fail the command.
+            proxy.session.warn_if_failed(down::after_down(&proxy.session, resolver).await);
+        }
         return Ok(());
     }
 
@@ -209,10 +215,19 @@ async fn run_compose(args: DockerArgs, global: &GlobalOptions) -> Result<(), Fai
         run_compose_proxied(&proxy, &args, |command| project.add_arguments(command)).await;
     proxy.session.warn_if_failed(project.restore_all(&proxy.session).await);
     outcome?;
-    if project.resolver.command_line.waits() {
-        proxy.session.warn_if_failed(rollouts::warn_of_failures(&proxy.session, &project).await);
+    let command_line = &project.resolver.command_line;
+    if command_line.waits() {
+        rollouts::wait(&proxy.session, &project).await?;
     }
-    project.check_kept_containers().await
+    project.check_kept_containers().await?;
+    let refused = Vec::from_iter(proxy.session.refused_secrets.lock().clone()).join(", ");
+    if refused.is_empty() || !command_line.is_detached_up() {
+        return Ok(());
+    }
+    Err(Failure::declined(format!(
+        "the project is up, but without the new value of {refused}; correct it and repeat this \
+     command, or, if you mean it, store it with 'keyhole secret apply NAME FILE' first"
+    )))
 }
 
 /// Runs Docker Compose with the proxy as its engine.

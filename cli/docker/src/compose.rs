@@ -7,10 +7,12 @@
 
 pub(crate) mod args;
 mod attached;
+mod checkout;
 pub(crate) mod containers;
 mod database_settings;
 mod databases;
 pub mod decoders;
+pub(crate) mod down;
 mod dropped_keys;
 pub(crate) mod extension;
 mod hooks;

@@ -226,6 +226,7 @@ pub(crate) async fn remove_unused(
     session: &DockerSession,
     project: &str,
     secrets: &[v1::SecretInfo],
+    is_meant: impl Fn(&SecretName) -> bool,
 ) -> Result<(), Failure> {
     for login in secrets {
         let Some(found) = login.labels.get(OWNER_LABEL) else { continue };
@@ -236,6 +237,9 @@ pub(crate) async fn remove_unused(
         else {
             continue;
         };
+        if !is_meant(&secret) {
+            continue;
+        }
         let mut reconciler = Reconciler::connect(session).await?;
         let registration =
             Registration::new(&session.global, &mut reconciler.manager, &secret).await?;

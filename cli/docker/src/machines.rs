@@ -33,19 +33,43 @@ pub(crate) async fn of_engine(
     };
     // Only Podman reports a version of Buildah.
     let shares_tasks = !info["BuildahVersion"].is_null();
-    Ok(EngineMachine { name: name.to_owned(), node, all_nodes, shares_tasks })
+    let namesake = namesake(session, node.as_deref().unwrap_or(name), &all_nodes).await;
+    Ok(EngineMachine { name: name.to_owned(), node, namesake, all_nodes, shares_tasks })
+}
+
+/// The id of the engine's node, if its host name belongs to another one. An engine that may be such a
+/// node's counts as that, because it must not get the other machine's rights.
+async fn namesake(
+    session: &DockerSession,
+    hostname: &str,
+    nodes: &[v1::NodeInfo],
+) -> Option<String> {
+    let mut namesakes = Vec::from_iter(nodes);
+    namesakes.retain(|node| node.is_name_withheld && node.hostname.eq_ignore_ascii_case(hostname));
+    if namesakes.is_empty() {
+        return None;
+    }
+    let own = local_node(session).await;
+    let found =
+        namesakes.iter().find(|node| own.as_ref().map_or(node.connected, |id| node.id == *id));
+    found.map(|node| node.id.clone())
+}
+
+/// The id of the node on the engine's machine, if this command runs there.
+async fn local_node(session: &DockerSession) -> Option<String> {
+    let DockerEngine::Socket(_) = session.engine else { return None };
+    let mut local = connection::node(&session.global.node_socket).await.ok()?;
+    Some(local.node_status(v1::NodeStatusRequest {}).await.ok()?.into_inner().id)
 }
 
 /// The engine's node, if that has joined under another name.
 async fn renamed_node(session: &DockerSession, nodes: &[v1::NodeInfo]) -> Option<String> {
-    let node = match (nodes, &session.engine) {
-        ([only], _) => only,
-        (_, DockerEngine::Socket(_)) => {
-            let mut local = connection::node(&session.global.node_socket).await.ok()?;
-            let id = local.node_status(v1::NodeStatusRequest {}).await.ok()?.into_inner().id;
+    let node = match nodes {
+        [only] => only,
+        _ => {
+            let id = local_node(session).await?;
             nodes.iter().find(|node| node.id == id)?
         }
-        (_, DockerEngine::Remote(_)) => return None,
     };
     matching_node(&node.hostname, hostnames(nodes))
 }

@@ -81,10 +81,10 @@ impl Proxy {
                 Some(secrets) => secrets.create(session, request).await,
                 None => containers::create(session, project.as_deref(), request).await,
             },
-            (&Method::GET, ["containers", id, "json"], Some(project))
+            (&Method::GET, ["containers", _, "json"], Some(project))
                 if project.resolver.command_line.waits() =>
             {
-                rollouts::inspect(session, project, id, request).await
+                rollouts::inspect(session, project, request).await
             }
             (&Method::DELETE, ["containers", _], Some(project)) => {
                 containers::remove(session, project, request).await

@@ -3,24 +3,29 @@
 //! The Keyhole service changes first, and then the containers. If the engine refuses its change,
 //! Keyhole's is rolled back.
 
+mod values;
+
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
 use keyhole_client::manager::{ManagerClient, failure_about, object_request};
-use keyhole_client::secrets::{self, AppliedSecret, apply, remove};
-use keyhole_domain::{ImportedVersions, MAX_REQUEST_BYTES};
+use keyhole_client::places::places;
+use keyhole_client::secrets::{AppliedSecret, SecretChange, remove};
 use keyhole_proto::v1;
 use keyhole_secmem::SecretBytes;
 use keyhole_terminal::failure::Failure;
-use keyhole_wire::seal::InputPurpose;
 use serde_json::json;
 use tokio::time::{Instant, sleep};
 use tonic::{Code, Response, Status};
 
+pub(crate) use self::values::add_remedy;
+use self::values::required_value;
 use crate::http::{items, refused, text};
 use crate::layout::is_volume_of;
 use crate::machines;
-use crate::plan::{self, ClusterFacts, DockerRequest, FILE_LABEL, Owner, PROJECT_LABEL, PlanStep};
+use crate::plan::{
+    self, Checkout, ClusterFacts, DockerRequest, FILE_LABEL, Owner, PROJECT_LABEL, PlanStep,
+};
 use crate::record::WantedFile;
 use crate::session::DockerSession;
 
@@ -29,8 +34,6 @@ const MAX_ATTEMPTS: usize = 5;
 /// How long a task may outlive its container.
 const TASK_EXIT_TIMEOUT: Duration = Duration::from_secs(5);
 const POLL_INTERVAL: Duration = Duration::from_millis(50);
-/// The origin of a stack's values, and of those from an engine without a usable host name.
-const SHARED_ORIGIN: &str = "-";
 
 /// The values of a request's secrets, by Docker's names.
 pub(crate) type SecretValues = BTreeMap<String, SecretBytes>;
@@ -41,6 +44,8 @@ pub(crate) struct Reconciler<'a> {
     pub(crate) manager: ManagerClient,
     /// Without secrets and services, which are fetched for each request.
     facts: ClusterFacts,
+    /// A project's containers start despite a refused value, but a stack is not deployed.
+    keeps_refused_values: bool,
 }
 
 /// The services before a change. `None` stands for one that did not exist.
@@ -86,14 +91,18 @@ impl<'a> Reconciler<'a> {
             }
             Err(failure) => return Err(failure),
         }
-        Ok(Self { session, manager, facts })
+        Ok(Self { session, manager, facts, keeps_refused_values: false })
     }
 
     /// Connects for a project, which runs on the machine of the engine.
     pub(crate) async fn for_project(session: &'a DockerSession) -> Result<Self, Failure> {
         let mut this = Self::connect(session).await?;
         this.facts.machine = machines::of_engine(session, &mut this.manager).await?;
-        Ok(this)
+        Ok(Self { keeps_refused_values: true, ..this })
+    }
+
+    pub(crate) fn set_checkout(&mut self, checkout: Checkout) {
+        self.facts.checkout = checkout;
     }
 
     /// Looks up the machines for the next request, which is about this service of the Swarm.
@@ -105,6 +114,12 @@ impl<'a> Reconciler<'a> {
         self.facts.swarm_machines =
             machines::of_swarm_service(self.session, &mut self.manager, name, spec).await?;
         Ok(())
+    }
+
+    /// Whether a project on this machine may change the secret.
+    pub(crate) fn has_place_here(&self, secret: &v1::SecretInfo) -> bool {
+        let places = places(secret);
+        places.is_empty() || places.iter().any(|place| plan::is_on(place, &self.facts.machine))
     }
 
     pub(crate) fn can_retain(&self) -> bool {
@@ -119,7 +134,9 @@ impl<'a> Reconciler<'a> {
     ) -> Result<ServicesSnapshot, Failure> {
         let mut attempt = 1;
         loop {
-            let facts = self.facts_for(request).await?;
+            let mut facts = self.facts_for(request).await?;
+            let is_removal = false;
+            self.add_matches(&mut facts, request, values, is_removal).await?;
             let steps = plan::plan(request, &facts).map_err(|refusal| refused(&refusal.0))?;
             let before = request.services.iter().map(|service| {
                 let spec = facts.services.get(&service.name).and_then(|found| found.spec.clone());
@@ -279,9 +296,53 @@ impl<'a> Reconciler<'a> {
         }
     }
 
+    /// The facts for [`plan::removals`].
+    pub(crate) async fn facts_for_removal(
+        &mut self,
+        request: &DockerRequest,
+        values: &SecretValues,
+    ) -> Result<ClusterFacts, Failure> {
+        let mut facts = self.facts_for(request).await?;
+        let is_removal = true;
+        self.add_matches(&mut facts, request, values, is_removal).await?;
+        Ok(facts)
+    }
+
+    /// Adds which stored versions the values equal.
+    async fn add_matches(
+        &mut self,
+        facts: &mut ClusterFacts,
+        request: &DockerRequest,
+        values: &SecretValues,
+        is_removal: bool,
+    ) -> Result<(), Failure> {
+        for comparison in plan::comparisons(request, facts, is_removal) {
+            let name = comparison.docker_name.clone();
+            if let Some(value) = values.get(&name) {
+                facts.matches.insert(name, self.compare(comparison, value).await?);
+            }
+        }
+        Ok(())
+    }
+
     /// Fetches the secrets and services that planning this request needs.
     async fn facts_for(&mut self, request: &DockerRequest) -> Result<ClusterFacts, Failure> {
-        let mut facts = self.facts.clone();
+        let mut facts =
+            ClusterFacts { secrets: self.secrets_for(request).await?, ..self.facts.clone() };
+        for service in &request.services {
+            if let Some(found) = self.service(&service.name).await? {
+                facts.services.insert(found.name.clone(), found);
+            }
+        }
+        Ok(facts)
+    }
+
+    /// The secrets that the names in this request may mean.
+    pub(crate) async fn secrets_for(
+        &mut self,
+        request: &DockerRequest,
+    ) -> Result<BTreeMap<String, v1::SecretInfo>, Failure> {
+        let mut secrets = BTreeMap::new();
         let candidates = request
             .secrets
             .iter()
@@ -296,20 +357,14 @@ impl<'a> Reconciler<'a> {
             .collect::<BTreeSet<_>>()
         {
             if let Some(found) = self.secret(&name).await? {
-                facts.secrets.insert(name, found);
+                secrets.insert(name, found);
             }
         }
         for simulated in self.session.dry_run.iter().flat_map(|dry_run| dry_run.objects("secrets"))
         {
-            facts.secrets.entry(text(&simulated["Spec"]["Name"]).to_owned()).or_default();
+            secrets.entry(text(&simulated["Spec"]["Name"]).to_owned()).or_default();
         }
-
-        for service in &request.services {
-            if let Some(found) = self.service(&service.name).await? {
-                facts.services.insert(found.name.clone(), found);
-            }
-        }
-        Ok(facts)
+        Ok(secrets)
     }
 
     /// Executes the steps in order. A dry run only compares values.
@@ -341,9 +396,9 @@ impl<'a> Reconciler<'a> {
         match step {
             PlanStep::Warn(text) => self.session.warn(&text),
             PlanStep::Note(text) => self.session.note(&text),
-            PlanStep::RequireSameValue { docker_name, secret, only_if_used, refusal } => {
+            PlanStep::RequireSameValue { docker_name, secret, origin, only_if_used, refusal } => {
                 let value = required_value(values, &docker_name)?;
-                let has_changed = self.would_rotate(&secret, value).await?;
+                let has_changed = self.would_rotate(&secret.id, value, &origin).await?;
                 if !has_changed {
                     return Ok(());
                 }
@@ -358,17 +413,21 @@ impl<'a> Reconciler<'a> {
                     .await?;
                 self.report(&AppliedSecret {
                     secret,
-                    change: secrets::SecretChange::Created,
+                    change: SecretChange::Created,
                     inputs: Vec::new(),
                 });
             }
-            PlanStep::WriteTemplate { docker_name, name, request } => {
-                self.write_template(name, required_value(values, &docker_name)?, request).await?;
+            PlanStep::WriteTemplate { docker_name, name, request, existing } => {
+                self.write_template(name, required_value(values, &docker_name)?, request, existing)
+                    .await?;
             }
             PlanStep::LabelSecret(request) => {
                 api.update_secret(request).await?;
             }
-            PlanStep::ApplyValues(secrets) => self.apply_values(secrets, values).await?,
+            PlanStep::ApplyValues { writer, secrets } => {
+                self.apply_values(writer, &secrets, values).await?
+            }
+            PlanStep::KeepValue { secret, reason } => self.keep_value(&secret, &reason).await?,
             PlanStep::CreateService(request) => {
                 api.create_service(v1::CreateServiceRequest { consent, ..request }).await?;
             }
@@ -381,123 +440,6 @@ impl<'a> Reconciler<'a> {
             }
         }
         Ok(())
-    }
-
-    /// Asks the manager whether applying `value` would give the secret a new version.
-    async fn would_rotate(
-        &mut self,
-        secret: &v1::SecretInfo,
-        value: &SecretBytes,
-    ) -> Result<bool, Failure> {
-        let consent = Some(v1::Consent { force: true, allow_leaked: true, ..Default::default() });
-        let request = v1::ApplySecretsRequest { dry_run: true, consent, ..self.apply_request() };
-        let item = (secret.id.clone(), value);
-        let applied = apply(&mut self.manager, [Ok(item)], request).await?;
-        Ok(applied.iter().any(|result| result.change == secrets::SecretChange::Rotated))
-    }
-
-    /// Returns the *origin*: the name under which the manager remembers the version that it last
-    /// imported from a file. Each engine has its own copy of a project's files, so this is the
-    /// engine's host name. A stack has one origin, wherever it is deployed from.
-    fn origin(&self) -> &str {
-        let machine = &self.facts.machine.name;
-        if ImportedVersions::is_valid_origin(machine) { machine } else { SHARED_ORIGIN }
-    }
-
-    /// Returns a request to apply values, without its items. Docker sends a stack's secrets one by one.
-    fn apply_request(&self) -> v1::ApplySecretsRequest {
-        let origin = self.origin().to_owned();
-        let is_piecewise = origin == SHARED_ORIGIN;
-        let consent = Some(v1::Consent { is_piecewise, ..Default::default() });
-        v1::ApplySecretsRequest { origin, consent, allow_empty: true, ..Default::default() }
-    }
-
-    /// Creates a secret, and records that its first version came from its file.
-    pub(crate) async fn create_secret(
-        &mut self,
-        name: &str,
-        mut labels: BTreeMap<String, String>,
-        value: &SecretBytes,
-    ) -> Result<v1::SecretChanged, Failure> {
-        if plan::describe_owner(&labels).is_some() {
-            let imported =
-                ImportedVersions::default().with(self.origin(), keyhole_domain::Version::FIRST);
-            labels.insert(ImportedVersions::LABEL.to_owned(), imported.to_string());
-        }
-        let value =
-            Some(self.manager.seal_recipient().await?.seal(InputPurpose::Create, name, value)?);
-        let request = v1::CreateSecretRequest {
-            name: name.to_owned(),
-            labels,
-            value,
-            allow_empty: true,
-            consent: Some(v1::Consent::default()),
-            ..Default::default()
-        };
-        let created = self.manager.api.create_secret(request).await.map_err(failure_about(name));
-        Ok(created.map_err(add_remedy)?.into_inner())
-    }
-
-    async fn write_template(
-        &mut self,
-        name: String,
-        text: &SecretBytes,
-        request: v1::ApplySecretsRequest,
-    ) -> Result<(), Failure> {
-        let only_compares = request.dry_run;
-        for applied in apply(&mut self.manager, [Ok((name, text))], request).await? {
-            if only_compares && applied.change == secrets::SecretChange::Rotated {
-                return Err(refused(&format!(
-                    "the template of {} has changed, and 'run' would change it for the other containers too: run \
-                     'keyhole docker compose up -d' first",
-                    applied.secret.name
-                )));
-            }
-            self.report(&applied);
-        }
-        Ok(())
-    }
-
-    /// Sends as many values together as fit, so that a certificate and its key change at the same moment.
-    async fn apply_values(
-        &mut self,
-        secrets: BTreeMap<String, String>,
-        values: &SecretValues,
-    ) -> Result<(), Failure> {
-        // A batch may exceed this by one value, and sealing adds overhead.
-        const BATCH_BYTES: usize = MAX_REQUEST_BYTES / 2;
-        let mut batches: BTreeMap<usize, Vec<_>> = BTreeMap::new();
-        let mut total_bytes = 0;
-        for (docker_name, id) in secrets {
-            let value = required_value(values, &docker_name)?;
-            total_bytes += value.len();
-            let batch_index = total_bytes / BATCH_BYTES;
-            batches.entry(batch_index).or_default().push(Ok((id, value)));
-        }
-
-        for batch in batches.into_values() {
-            let request = self.apply_request();
-            for applied in apply(&mut self.manager, batch, request).await? {
-                self.report(&applied);
-            }
-        }
-        Ok(())
-    }
-
-    /// Prints the manager's warnings, and what has happened to the secret.
-    pub(crate) fn report(&self, applied: &AppliedSecret) {
-        let v1::SecretChanged { name, version, warnings, .. } = &applied.secret;
-        for warning in warnings {
-            self.session.warn(warning);
-        }
-        match applied.change {
-            secrets::SecretChange::Unchanged => {}
-            secrets::SecretChange::Kept => self.session.warn(&format!(
-                "secret {name} keeps version {version}, which differs from its file; the secret \
-                 is updated only when you edit the file"
-            )),
-            _ => self.session.hint(&format!("Secret {applied}")),
-        }
     }
 
     /// Whether a new value of the secret would reach a container that was created with the current one.
@@ -541,22 +483,6 @@ fn retains(service: &v1::ServiceInfo, secret_id: &str) -> bool {
         .iter()
         .flat_map(|retained| &retained.grants)
         .any(|grant| grant.secret_id == secret_id)
-}
-
-fn required_value<'v>(values: &'v SecretValues, name: &str) -> Result<&'v SecretBytes, Failure> {
-    values.get(name).ok_or_else(|| {
-        Failure::new(format!("secret {name} was removed during this command: repeat the command"))
-    })
-}
-
-/// Says how to go ahead with a refused value, because Docker's commands have no options for that.
-pub(crate) fn add_remedy(failure: Failure) -> Failure {
-    let failure = match failure.question() {
-        Some(_) => failure.unconfirmed("add --force"),
-        None if failure.cause().ends_with("--allow-leaked") => failure,
-        None => return failure,
-    };
-    Failure::declined(format!("{failure} to 'keyhole secret apply NAME FILE', and run that first"))
 }
 
 fn is_conflict(failure: &Failure) -> bool {

@@ -3,6 +3,8 @@
 //! It is the base of a three-way merge: whatever differs between the record and the service is an
 //! operator's change, so only the difference between the record and Docker's next request is applied.
 
+use std::fmt;
+
 use keyhole_domain::FailureAction;
 use keyhole_domain::Window;
 use keyhole_proto::v1;
@@ -155,6 +157,37 @@ impl WantedFile {
     }
 }
 
+/// A setting that narrows what a container can read.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "lowercase")]
+pub(crate) enum Limit {
+    Field,
+    Window,
+}
+
+impl Limit {
+    /// Its key under `x-keyhole`.
+    pub(crate) fn key(self) -> &'static str {
+        match self {
+            Self::Field => "field",
+            Self::Window => "window",
+        }
+    }
+}
+
+/// A limit that a compose file sets, and an override file drops.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub(crate) struct LostLimit {
+    pub(crate) target: String,
+    pub(crate) limit: Limit,
+}
+
+impl fmt::Display for LostLimit {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        write!(f, "the '{}' of the file {}", self.limit.key(), self.target)
+    }
+}
+
 /// What Docker says about one service.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default)]
@@ -173,6 +206,8 @@ pub(crate) struct ServiceRecord {
     /// The target of the password that a database applies only to a new volume.
     #[serde(skip_serializing_if = "is_default")]
     pub(crate) database_admin: Option<String>,
+    #[serde(skip_serializing_if = "is_default")]
+    pub(crate) lost_limits: Vec<LostLimit>,
     /// Files that only the old containers need, where tasks cannot keep their own grants.
     #[serde(skip_serializing_if = "is_default")]
     pub(crate) leaving: Vec<WantedFile>,

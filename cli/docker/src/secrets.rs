@@ -180,6 +180,7 @@ async fn update(session: &DockerSession, secret: &str, body: Body) -> Result<Res
             let wanted = WantedSecret {
                 name: old.name.clone(),
                 labels,
+                source: "its file".to_owned(),
                 access: FileAccess::DEFAULT,
                 kind: SecretKind::Value,
                 trigger: UpdateTrigger::Deploy,

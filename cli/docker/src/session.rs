@@ -38,6 +38,10 @@ pub(crate) struct DockerSession {
     pub(crate) templates: Mutex<StackTemplates>,
     /// The name of the launcher's volume, once the launcher is uploaded.
     pub(crate) launcher_volume: OnceCell<String>,
+    /// The ids of the secrets that have got a new value.
+    pub(crate) deployed_secrets: Mutex<BTreeSet<String>>,
+    /// The names of the secrets whose new value was refused.
+    pub(crate) refused_secrets: Mutex<BTreeSet<String>>,
     warned: Mutex<BTreeSet<String>>,
 }
 
@@ -54,6 +58,8 @@ impl DockerSession {
             cleanups: PendingCleanups::default(),
             templates: Mutex::default(),
             launcher_volume: OnceCell::new(),
+            deployed_secrets: Mutex::default(),
+            refused_secrets: Mutex::default(),
             warned: Mutex::default(),
         }
     }

@@ -122,7 +122,6 @@ fn secret(letter: char, name: &str, current: u64) -> SecretInfo {
         trial: String::new(),
     });
     SecretInfo {
-        certificate: None,
         id: id(letter),
         name: name.to_owned(),
         labels: labels(&[("env", "prod")]),
@@ -132,9 +131,7 @@ fn secret(letter: char, name: &str, current: u64) -> SecretInfo {
         current,
         versions: versions.collect(),
         services: vec!["web".to_owned()],
-        is_result: false,
-        templates: Vec::new(),
-        origin: String::new(),
+        ..Default::default()
     }
 }
 

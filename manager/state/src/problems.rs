@@ -16,6 +16,7 @@ mod incidents;
 mod kind;
 mod late_opens;
 mod nodes;
+mod projects;
 mod rotations;
 mod secrets;
 mod services;
@@ -67,6 +68,7 @@ pub fn problems(visible: ScopedState<'_>, facts: &ProblemFacts) -> Vec<Problem> 
         collector.check_fallbacks();
         collector.check_mismatches();
         collector.check_refused_starts();
+        collector.check_projects();
         collector.check_constraints();
         collector.check_inherited_placements();
         collector.check_old_versions();

@@ -152,22 +152,6 @@ fn operator_settings_survive_changes_and_down() {
 
 #[test]
 #[ignore = "needs root"]
-fn an_override_that_drops_a_field_draws_a_warning() {
-    in_task_directories(|| {
-        let shop = shop(Cluster::start(), "secrets: [{source: pw, x-keyhole: {field: user}}]");
-        shop.write("pw", r#"{"user": "shop", "password": "one"}"#);
-        for (entry, warns) in [("pw", true), ("{source: pw, x-keyhole: !override {}}", false)] {
-            let file = format!("services: {{web: {{secrets: [{entry}, key]}}}}");
-            shop.write("compose.override.yaml", &file);
-            let output = shop.run("up -d", b"");
-            let has_warned = output.stderr.contains("gets secret pw without its 'field'");
-            assert_eq!((output.code, has_warned), (0, warns), "{output:?}");
-        }
-    });
-}
-
-#[test]
-#[ignore = "needs root"]
 fn project_files_are_found_and_imported_unchanged() {
     in_task_directories(|| {
         let shop = shop(

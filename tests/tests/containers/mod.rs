@@ -5,6 +5,8 @@ mod compose_changes;
 mod compose_database;
 mod compose_hooks;
 mod compose_keys;
+mod compose_sequences;
+mod compose_values;
 mod docker_oracle;
 mod engines;
 mod kubelet;

@@ -464,23 +464,28 @@ fn boot_project(test_env: &TestEnv, units: &[(&str, &str)], secret: &str) -> Sys
 
 #[test]
 #[ignore = "needs root"]
-fn up_with_wait_outlasts_the_restart_and_warns_of_a_fallback() {
+fn up_with_wait_succeeds_only_after_the_restart() {
     let test_env = TestEnv::new();
     let systemd = boot_project(&test_env, &[], "{file: pw.txt}");
-    let up = |value: &str| {
-        systemd.ok(&format!(
-            "cd /tmp/test && echo {value} >pw.txt && keyhole docker compose up -d --wait 2>&1"
+    let up = |value: &str, options: &str| {
+        systemd.run(&format!(
+            "cd /tmp/test && echo {value} >pw.txt && keyhole docker compose up --wait {options}"
         ))
     };
-    up("one");
+    assert_eq!(up("one", "").code, 0);
     wait_for_log(&systemd, "log", "one");
-    let said = up("two");
-    assert!(!said.contains("keyhole status"), "{said}");
-    assert_eq!(systemd.ok("tail -n 1 /tmp/test/log"), "two\n");
+    let good = up("two", "");
+    assert_eq!((good.code, systemd.ok("tail -n 1 /tmp/test/log")), (0, "two\n".into()), "{good:?}");
     for _ in 0..2 {
-        let said = up("fatal");
-        assert!(said.contains("shop_web: fell back from version 3 to version 2"), "{said}");
+        let bad = up("fatal", "");
+        let has_fallen_back =
+            bad.stderr.contains("shop_web: fell back from version 3 to version 2");
+        assert!(bad.code == 1 && has_fallen_back, "{bad:?}");
     }
+    systemd.ok("keyhole service update shop_web --update-monitor 1h");
+    let late = up("three", "--wait-timeout 3");
+    assert_eq!(late.code, 1, "{late:?}");
+    assert_eq!(up("three", "--wait-timeout 1").code, 1, "a repeated job proves nothing");
 }
 
 #[test]

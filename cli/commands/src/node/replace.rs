@@ -5,6 +5,7 @@ use std::collections::BTreeSet;
 use clap::Args;
 use keyhole_client::manager::{ManagerClient, failure_about, object_request};
 use keyhole_client::options::global::GlobalOptions;
+use keyhole_client::places;
 use keyhole_domain::{
     Constraint, DOCKER_RECORD_LABEL, Labels, NodeFacts, PROJECT_LABEL, shell_quote,
 };
@@ -63,6 +64,7 @@ impl NodeReplaceArgs {
         changed.warnings.iter().for_each(|warning| console.warn(warning));
         // The old node goes last, so that an interrupted command can be repeated.
         self.move_constraints(&mut manager, &old, &new, console).await?;
+        move_places(&mut manager, &old, &new).await?;
         manager
             .api
             .remove_node(v1::RemoveNodeRequest {
@@ -156,6 +158,27 @@ impl NodeReplaceArgs {
         changed.get_ref().warnings.iter().for_each(|warning| console.warn(warning));
         Ok(())
     }
+}
+
+/// Lets the new machine change the Compose projects' secrets that the old one could.
+async fn move_places(
+    manager: &mut ManagerClient,
+    old: &v1::NodeInfo,
+    new: &v1::NodeInfo,
+) -> Result<(), Failure> {
+    for secret in manager.api.list_secrets(v1::ListRequest {}).await?.into_inner().secrets {
+        let mut label_add = places::hand_over(&secret, &old.hostname, &new.hostname);
+        // While a node has no right to its name, its places have its id.
+        if label_add.is_empty() {
+            label_add = places::hand_over(&secret, &new.id, &new.hostname);
+        }
+        if !label_add.is_empty() {
+            let request =
+                v1::UpdateSecretRequest { secret: secret.id, label_add, ..Default::default() };
+            manager.api.update_secret(request).await.map_err(failure_about(&secret.name))?;
+        }
+    }
+    Ok(())
 }
 
 /// Whether the new node's host name would not admit it to a service with these constraints.

@@ -1,6 +1,8 @@
 //! Parses the arguments after `keyhole docker compose`: options, a verb, and the verb's arguments.
 
+use std::borrow::Cow;
 use std::ffi::OsString;
+use std::time::Duration;
 
 pub(super) const FILE: &str = "--file";
 pub(super) const PROJECT: &str = "--project-name";
@@ -13,6 +15,10 @@ const VERB_WITH_VALUE: &str = "--attach --no-attach --exit-code-from --pull --sc
     --cap-add --cap-drop --entrypoint --env --env-from-file --label --name --publish --user --volume --workdir --rmi \
     --index";
 
+/// The boolean options that change what Keyhole does.
+const BOOLEANS: &str = "--abort-on-container-exit --abort-on-container-failure --detach --dry-run --help --no-deps \
+    --no-start --remove-orphans --volumes --wait";
+
 /// A command line of Docker Compose.
 #[derive(Debug, Default)]
 pub(crate) struct ComposeArgs {
@@ -21,8 +27,8 @@ pub(crate) struct ComposeArgs {
     pub(crate) verb: String,
     /// The arguments after the verb.
     pub(super) rest: Vec<OsString>,
-    /// The options in `rest`, without their values. `-dt` is `-d` and `-t`.
-    flags: Vec<String>,
+    /// The options in `rest`. `-dt 5` is `-d` and `-t`.
+    flags: Vec<(String, Option<String>)>,
     /// The service names in `rest`.
     pub(super) services: Vec<String>,
 }
@@ -53,30 +59,35 @@ impl ComposeArgs {
         let short_with_value = if is_run { "elpuvw" } else { "t" };
         let mut args = self.rest.iter().map(|arg| arg.to_string_lossy());
         while let Some(arg) = args.next() {
-            let mut takes_next = false;
-            if arg.starts_with("--") {
-                takes_next = VERB_WITH_VALUE.split(' ').chain(WITH_VALUE).any(|known| known == arg);
-                let name = arg.split('=').next().unwrap_or_default();
-                let has_value = VERB_WITH_VALUE.split(' ').any(|known| known == name);
+            let (name, value) = match arg.split_once('=') {
+                Some((name, value)) => (name, Some(value.to_owned())),
+                None => (&*arg, None),
+            };
+            let mut next = || args.next().map(Cow::into_owned);
+            if name.starts_with("--") {
+                let takes_value = has_value(name);
                 self.flags
-                    .push(if has_value { name } else { arg.trim_end_matches("=true") }.to_owned());
+                    .push((name.to_owned(), value.or_else(|| takes_value.then(next).flatten())));
             } else if let Some(letters) = arg.strip_prefix('-') {
                 for (index, letter) in letters.char_indices() {
-                    self.flags.push(format!("-{letter}"));
-                    if letter == '=' || short_with_value.contains(letter) {
-                        takes_next = index + 1 == letters.len();
+                    let rest = &letters[index + letter.len_utf8()..];
+                    let value = match (short_with_value.contains(letter), rest) {
+                        (true, "") => next(),
+                        (true, _) => Some(rest.to_owned()),
+                        (false, _) => rest.strip_prefix('=').map(str::to_owned),
+                    };
+                    let is_last = value.is_some();
+                    self.flags.push((format!("-{letter}"), value));
+                    if is_last {
                         break;
                     }
                 }
             } else {
                 // `scale` has SERVICE=NUMBER. What follows the service of `run` is the container's command.
-                self.services.extend(arg.split('=').next().map(str::to_owned));
+                self.services.push(name.to_owned());
                 if is_run {
                     return;
                 }
-            }
-            if takes_next {
-                args.next();
             }
         }
     }
@@ -99,22 +110,50 @@ impl ComposeArgs {
         value.as_deref()
     }
 
-    /// Whether one of these options without a value is given, before or after the verb.
+    /// Whether one of these options is on, before or after the verb. As in Docker Compose, the last
+    /// mention of an option counts, under either of its names.
     pub(super) fn has_flag(&self, names: &[&str]) -> bool {
-        let before = self
-            .options
-            .iter()
-            .filter(|(_, value)| value.as_deref().is_none_or(|value| value == "true"));
-        before.map(|(name, _)| name).chain(&self.flags).any(|flag| names.contains(&flag.as_str()))
+        names.iter().any(|name| {
+            self.last(name).is_some_and(|value| has_value(name) || parse_bool(value) == Some(true))
+        })
+    }
+
+    /// Whether Docker Compose is going to refuse the value of a boolean option, and therefore do nothing.
+    pub(crate) fn has_invalid_boolean(&self) -> bool {
+        self.options.iter().chain(&self.flags).any(|(name, value)| {
+            BOOLEANS.split(' ').any(|known| known == self.long_name(name))
+                && parse_bool(value.as_deref()).is_none()
+        })
+    }
+
+    /// The value of the last option with this long name.
+    fn last(&self, name: &str) -> Option<Option<&str>> {
+        let mut all = self.options.iter().chain(&self.flags);
+        all.rfind(|(option, _)| self.long_name(option) == name).map(|(_, value)| value.as_deref())
+    }
+
+    fn long_name<'a>(&self, name: &'a str) -> &'a str {
+        match name {
+            "-d" => "--detach",
+            "-h" => "--help",
+            "-v" if self.verb == "down" => "--volumes",
+            _ => name,
+        }
+    }
+
+    /// `None` without a limit.
+    pub(super) fn wait_timeout(&self) -> Option<Duration> {
+        let seconds = self.last("--wait-timeout")??.parse().ok()?;
+        (seconds > 0).then(|| Duration::from_secs(seconds))
     }
 
     pub(crate) fn asks_for_help(&self) -> bool {
-        self.has_flag(&["--help", "-h"])
+        self.has_flag(&["--help"])
     }
 
     /// Whether this is an `up` that exits while its containers keep running.
-    pub(super) fn is_detached_up(&self) -> bool {
-        self.verb == "up" && self.has_flag(&["-d", "--detach", "--wait", "--no-start"])
+    pub(crate) fn is_detached_up(&self) -> bool {
+        self.verb == "up" && self.has_flag(&["--detach", "--wait", "--no-start"])
     }
 
     /// Whether this is an `up` that waits for its containers to be running or healthy.
@@ -124,6 +163,19 @@ impl ComposeArgs {
 
     pub(crate) fn creates_containers(&self) -> bool {
         ["up", "create", "run", "scale", "watch"].contains(&self.verb.as_str())
+    }
+}
+
+fn has_value(name: &str) -> bool {
+    VERB_WITH_VALUE.split(' ').chain(WITH_VALUE).any(|known| known == name)
+}
+
+/// As Go's `strconv.ParseBool`. An option without a value is on.
+fn parse_bool(value: Option<&str>) -> Option<bool> {
+    match value {
+        None | Some("1" | "t" | "T" | "true" | "True" | "TRUE") => Some(true),
+        Some("0" | "f" | "F" | "false" | "False" | "FALSE") => Some(false),
+        Some(_) => None,
     }
 }
 
@@ -182,9 +234,35 @@ mod tests {
             assert_eq!(line.services.join(" "), services, "{text}");
             assert_eq!(line.has_flag(&["--dry-run"]) || line.asks_for_help(), only_shows, "{text}");
         }
+    }
+
+    #[test]
+    fn booleans_are_read_as_docker_compose_reads_them() {
+        for (text, option, is_on) in [
+            ("--dry-run=1 up", "--dry-run", true),
+            ("up --dry-run=True", "--dry-run", true),
+            ("--dry-run up --dry-run=f", "--dry-run", false),
+            ("down -vt 0", "--volumes", true),
+            ("down -v=false", "--volumes", false),
+            ("down --volumes -v=0", "--volumes", false),
+            ("down --remove-orphans", "--volumes", false),
+            ("run -v a:b web", "--volumes", false),
+            ("up -Vd=T", "--detach", true),
+            ("up --attach=db", "--attach", true),
+        ] {
+            let line = line(text);
+            assert_eq!(
+                (line.has_flag(&[option]), line.has_invalid_boolean()),
+                (is_on, false),
+                "{text}"
+            );
+        }
         assert!(
-            line("down -vt 0").has_flag(&["-v"])
-                && !line("down --remove-orphans").has_flag(&["-v"])
+            line("--dry-run=yes up").has_invalid_boolean()
+                && line("down -v=").has_invalid_boolean()
         );
+        let limits = ["--wait-timeout 7", "--wait-timeout=7", "--wait-timeout 0"]
+            .map(|it| line(&format!("up {it}")).wait_timeout());
+        assert_eq!(limits, [Some(Duration::from_secs(7)), Some(Duration::from_secs(7)), None]);
     }
 }

@@ -4,6 +4,7 @@
 use std::collections::BTreeMap;
 use std::path::{Component, Path};
 use std::sync::Arc;
+use std::time::Instant;
 
 use axum::extract::Request;
 use axum::http::request::Parts;
@@ -23,8 +24,8 @@ use crate::http::{items, read_json, refused, replace_body, text};
 use crate::launcher;
 use crate::layout::is_volume_of;
 use crate::plan::{
-    ContainerStage, DockerRequest, FILE_LABEL, Owner, PROJECT_LABEL, SecretKind, UpdateTrigger,
-    WantedSecret, WantedService, owns_secret,
+    Checkout, ContainerStage, DockerRequest, FILE_LABEL, Owner, PROJECT_LABEL, SecretKind,
+    UpdateTrigger, WantedSecret, WantedService, owns_secret,
 };
 use crate::reconcile::{Reconciler, SecretValues};
 use crate::record::ServiceRecord;
@@ -136,6 +137,9 @@ pub(crate) async fn start(
     }
     restore_pruned(&session.engine, &container).await?;
     let response = start_with_values(session, project, &container, request).await?;
+    if let Some(project) = project {
+        *project.last_start.lock() = Instant::now();
+    }
     let database = project.and_then(|project| project.model.database_in(labels));
     if let Some(database) = database
         && response.status().is_success()
@@ -172,7 +176,7 @@ async fn start_with_values(
     let is_current = wanted.is_some_and(|service| labels[FILES_LABEL] == service.files_label())
         && !is_one_off(labels);
     let stage = if is_current { ContainerStage::Replaced } else { ContainerStage::Replacing };
-    if let Err(failure) = refresh(session, &service, labels, stage).await {
+    if let Err(failure) = refresh(session, &service, labels, stage, project.is_some()).await {
         if project.is_some() {
             return Err(failure);
         }
@@ -195,6 +199,7 @@ async fn refresh(
     service: &str,
     labels: &Value,
     stage: ContainerStage,
+    is_deployment: bool,
 ) -> Result<(), Failure> {
     let _guard = session.change_lock.lock().await;
     let mut reconciler = Reconciler::for_project(session).await?;
@@ -206,6 +211,8 @@ async fn refresh(
         )
     })?;
     let owner = Owner::Project(text(&labels[PROJECT_LABEL]).to_owned());
+    let aliases = [text(&labels[DIR_LABEL]).to_owned()].into();
+    reconciler.set_checkout(Checkout { aliases, ..Checkout::default() });
 
     let mut secrets = BTreeMap::new();
     let mut values = SecretValues::new();
@@ -216,7 +223,13 @@ async fn refresh(
         if path.is_empty() || !owns_secret(&owner, &secret) {
             continue;
         }
-        if !is_trusted_path(&path, labels) {
+        let is_trusted = is_trusted_path(&path, labels);
+        // It may be the path on another machine. `up` has just read the file of this one.
+        let is_other_copy = is_deployment || !reconciler.has_place_here(&secret);
+        if is_other_copy && !(is_trusted && Path::new(&path).exists()) {
+            continue;
+        }
+        if !is_trusted {
             session.warn(&format!(
                 "secret {name} was not updated, because the container was not created with the \
                  file {path}"
@@ -228,10 +241,12 @@ async fn refresh(
             continue;
         }
         let value = values::read_file(name, &path)?;
+        let source = ValueSource::File(path);
         let secret = WantedSecret {
             name: name.clone(),
             labels: BTreeMap::new(),
-            access: values::access(name, &ValueSource::File(path))?,
+            source: source.describe(),
+            access: values::access(name, &source)?,
             kind: SecretKind::Value,
             trigger: UpdateTrigger::Start,
         };

@@ -15,6 +15,8 @@ use super::extension::KEY;
 use super::model::ProjectModel;
 use super::resolver::{ComposeResolver, yaml_to_json};
 use crate::http::{items, text};
+use crate::layout::FileTarget;
+use crate::record::{Limit, LostLimit};
 
 /// Marks a node with the tag `!override` or `!reset`, which drops earlier settings on purpose.
 const REPLACES: &str = "!replaces";
@@ -45,47 +47,42 @@ pub(super) fn refuse(model: &mut ProjectModel, resolver: &ComposeResolver, confi
                  override file or with 'extends': repeat the earlier settings there, or write \
                  '{KEY}: !override' to drop them"
             ));
+        } else if let Ok(service) = service {
+            service.record.lost_limits =
+                lost_limits(&declared["services"][name], &config["services"][name]);
         }
     }
 }
 
-/// Warns of each limit on a file that a later entry for the same file has dropped. Every version of
-/// Compose replaces such an entry as a whole, so a refusal would stop projects that run today.
-pub(super) fn lost_limits(
-    resolver: &ComposeResolver,
-    config: &Value,
-    services: &[&String],
-) -> Vec<String> {
-    // `refuse` reports the error.
-    let declared = load_all(resolver.files(), &resolver.project_dir(), 0).unwrap_or_default();
-    let mut warnings = Vec::new();
-    for &name in services {
-        let [earlier, resolved] =
-            [&declared, config].map(|file| &file["services"][name]["secrets"]);
-        warnings.extend(lost_keys(items(earlier), items(resolved)).map(|(secret, key)| {
-            format!(
-                "service {name} gets secret {secret} without its '{key}', because a later entry in \
-                 'secrets:' replaces the earlier one; repeat the setting there, or write \
-                 '{KEY}: !override {{}}' to drop it"
-            )
-        }));
-    }
-    warnings
+/// Whether a compose file gives its project a name.
+pub(super) fn declares_name(file: &Path) -> bool {
+    read(file).unwrap_or_default().iter().any(|document| document["name"].is_string())
 }
 
-/// The name of the secret, and the key.
+/// The limits that a later entry for the same file has dropped. Every version of Compose replaces such an
+/// entry as a whole. Planning refuses them, unless the service has done without them so far.
+fn lost_limits(declared: &Value, resolved: &Value) -> Vec<LostLimit> {
+    let lost = lost_keys(items(&declared["secrets"]), items(&resolved["secrets"]));
+    let limits = lost.filter_map(|(entry, limit)| {
+        let target = entry["target"].as_str().unwrap_or(file_of(entry).0);
+        Some(LostLimit { target: FileTarget::parse(target).ok()?.target.to_string(), limit })
+    });
+    limits.collect()
+}
+
 fn lost_keys<'a>(
     declared: &'a [Value],
     resolved: &'a [Value],
-) -> impl Iterator<Item = (&'a str, &'static str)> {
-    let candidates = resolved.iter().flat_map(|entry| ["field", "window"].map(|key| (entry, key)));
-    let lost = candidates.filter(|(entry, key)| {
+) -> impl Iterator<Item = (&'a Value, Limit)> {
+    let candidates =
+        resolved.iter().flat_map(|entry| [Limit::Field, Limit::Window].map(|limit| (entry, limit)));
+    candidates.filter(|(entry, limit)| {
+        let key = limit.key();
         let same = || declared.iter().filter(|other| file_of(other) == file_of(entry));
         entry[KEY][key].is_null()
             && same().any(|other| !other[KEY][key].is_null())
             && !same().any(|other| replaces(other) || replaces(&other[KEY]))
-    });
-    lost.map(|(entry, key)| (file_of(entry).0, key))
+    })
 }
 
 /// The source and the target of an entry in a service's `secrets:`.
@@ -260,8 +257,8 @@ mod tests {
             (beside.clone(), vec![limited.clone(), beside], false),
         ] {
             let declared = [limited.clone(), later];
-            let lost = Vec::from_iter(lost_keys(&declared, &resolved));
-            assert_eq!(lost, Vec::from_iter(is_lost.then_some(("j", "field"))), "{declared:?}");
+            let lost = Vec::from_iter(lost_keys(&declared, &resolved).map(|(_, limit)| limit));
+            assert_eq!(lost, Vec::from_iter(is_lost.then_some(Limit::Field)), "{declared:?}");
         }
     }
 

@@ -1,14 +1,14 @@
-//! Creates a project's secrets and services in Keyhole before its containers, and removes them afterwards.
+//! Creates a project's secrets and services in Keyhole before its containers.
 
 use std::collections::{BTreeMap, BTreeSet};
+use std::time::Instant;
 
-use keyhole_proto::v1;
 use keyhole_terminal::failure::Failure;
 use serde_json::{Value, json};
 use tokio::process::Command;
 use tokio::sync::Mutex;
 
-use super::args::{FILE, PROJECT};
+use super::args::FILE;
 use super::attached::fragile_services;
 use super::databases::awaits_database;
 use super::model::{
@@ -17,20 +17,16 @@ use super::model::{
 };
 use super::operator_grants::added_targets;
 use super::resolver::{ComposeResolver, parse};
-use super::source::{ValueSource, is_external};
-use super::{dropped_keys, new_keys, values};
+use super::{checkout, dropped_keys, new_keys, values};
 use crate::database;
-use crate::foreground::is_unit_command;
 use crate::http::{items, text};
-use crate::layout::is_volume_of;
 use crate::plan::{
-    ContainerStage, DockerRequest, FILE_LABEL, Owner, PROJECT_LABEL, SecretKind, UpdateTrigger,
-    WantedSecret, WantedService,
+    ContainerStage, DockerRequest, Owner, PROJECT_LABEL, UpdateTrigger, WantedService,
 };
 use crate::program::MemoryFile;
 use crate::reconcile::{Reconciler, SecretValues, ServicesSnapshot, WindowCheck};
 use crate::record::WantedFile;
-use crate::retire::{remove_volumes, retire, retire_unused, volumes};
+use crate::retire::{retire_unused, volumes};
 use crate::session::DockerSession;
 
 /// A project for which a command creates containers.
@@ -51,6 +47,8 @@ pub(crate) struct ComposeProject {
     refused_windows: Mutex<BTreeMap<String, Failure>>,
     /// The specs to restore once each service's one-off container has started.
     pub(super) pending_restores: Mutex<BTreeMap<String, ServicesSnapshot>>,
+    /// When a container has last started, or else this command.
+    pub(super) last_start: parking_lot::Mutex<Instant>,
 }
 
 impl ComposeProject {
@@ -59,7 +57,12 @@ impl ComposeProject {
         session: &DockerSession,
         mut resolver: ComposeResolver,
     ) -> Result<Self, Failure> {
-        let full_config = resolver.full_config().await??;
+        let full_config = match resolver.full_config().await? {
+            Ok(text) => text,
+            Err(error) => {
+                return Err(resolver.missing_compose().await.unwrap_or_else(|| error.into()));
+            }
+        };
         let config = parse(&full_config)?;
         let mut model = ProjectModel::with_added(&config, &added_targets(session, &config).await?);
         let mut override_file = None;
@@ -77,6 +80,7 @@ impl ComposeProject {
             stages: Mutex::default(),
             refused_windows: Mutex::default(),
             pending_restores: Mutex::default(),
+            last_start: Instant::now().into(),
         })
     }
 
@@ -108,9 +112,6 @@ impl ComposeProject {
             names.retain(|name| command_line.services.contains(name));
         }
         if names.iter().any(|name| self.model.services.contains_key(*name)) {
-            for warning in dropped_keys::lost_limits(&self.resolver, &self.config, &names) {
-                session.warn(&warning);
-            }
             new_keys::confirm(session, &self.resolver, &self.config, &self.model).await?;
         }
         self.model.prepare_databases(session, command_line, &names).await?;
@@ -237,7 +238,9 @@ impl ComposeProject {
                     service.force_windows();
                 }
             }
-            Reconciler::for_project(session).await?.reconcile(&request, &values).await?;
+            let mut reconciler = Reconciler::for_project(session).await?;
+            checkout::observe(&mut reconciler, &self.resolver, &request).await?;
+            reconciler.reconcile(&request, &values).await?;
         }
         self.stages.lock().await.extend(stages);
         Ok(())
@@ -254,7 +257,7 @@ impl ComposeProject {
             return Ok(WindowCheck::Unchecked);
         }
         let request =
-            self.request(&[(service, ContainerStage::Replaced)], UpdateTrigger::Deploy)?;
+            self.request(&[(service, ContainerStage::Replaced)], UpdateTrigger::AlreadyApplied)?;
         Reconciler::for_project(session).await?.check_windows(&request).await
     }
 
@@ -272,6 +275,15 @@ impl ComposeProject {
     /// Fails if Docker Compose has kept a container that a new window would cut off.
     pub(crate) async fn check_kept_containers(&self) -> Result<(), Failure> {
         self.refused_windows.lock().await.pop_first().map_or(Ok(()), |(_, refusal)| Err(refusal))
+    }
+
+    /// Keyhole's names of the services that the command names. Without names, those are all that it starts.
+    pub(super) async fn named_services(&self) -> Vec<&str> {
+        let named = &self.resolver.command_line.services;
+        let stages = self.stages.lock().await;
+        let names = stages.keys().filter(|name| named.is_empty() || named.contains(name));
+        let services = names.filter_map(|name| self.model.services.get(name)?.as_ref().ok());
+        services.map(|service| service.name_in_keyhole.as_str()).collect()
     }
 
     /// Prepares a service, unless this command has done so.
@@ -326,27 +338,8 @@ impl ComposeProject {
             services.iter().flat_map(|(service, _)| &service.sources).collect();
         let mut secrets = Vec::new();
         for (name, source) in sources {
-            let (label, path) = match source {
-                ValueSource::Generated => {
-                    (new_keys::ORIGIN_LABEL, self.resolver.project_dir().display().to_string())
-                }
-                _ => (FILE_LABEL, source.path().unwrap_or_default().to_owned()),
-            };
-            let kind = match source {
-                ValueSource::File(_) | ValueSource::Variable(_) => SecretKind::Value,
-                ValueSource::Template { inputs, .. } => {
-                    SecretKind::Template { inputs: inputs.clone() }
-                }
-                ValueSource::Generated => SecretKind::Generated,
-                ValueSource::External | ValueSource::Database(_) => SecretKind::External,
-            };
-            secrets.push(WantedSecret {
-                name: name.clone(),
-                labels: [(label.to_owned(), path)].into(),
-                access: values::access(name, source)?,
-                kind,
-                trigger,
-            });
+            let access = values::access(name, source)?;
+            secrets.push(values::wanted(&self.resolver, name, source, access, trigger));
         }
 
         let services = services
@@ -377,77 +370,4 @@ impl ComposeProject {
             self.model.services.keys().map(|name| keyhole_name(project, name)).collect();
         retire_unused(session, project, &kept).await
     }
-}
-
-/// Removes the project's services from Keyhole after `down`, and with `-v` also its secrets.
-pub(crate) async fn after_down(
-    session: &DockerSession,
-    resolver: &ComposeResolver,
-) -> Result<(), Failure> {
-    let command_line = &resolver.command_line;
-    let config = resolver.full_config().await?.ok().map(|text| parse(&text)).transpose()?;
-    let model = config.as_ref().map(ProjectModel::from_config);
-    if command_line.has_flag(&["--dry-run"]) {
-        return Ok(());
-    }
-    let name = match &model {
-        Some(model) => Some(model.name.clone()),
-        // Without files, Docker Compose only needs the name.
-        None => command_line
-            .value(PROJECT)
-            .map(str::to_owned)
-            .or_else(|| std::env::var("COMPOSE_PROJECT_NAME").ok()),
-    };
-    let Some(project) = name else { return Ok(()) };
-
-    let volumes = volumes(session, &project).await?;
-    let removes_secrets = command_line.has_flag(&["--volumes", "-v"]);
-    if is_unit_command() && !removes_secrets {
-        return Ok(());
-    }
-    let has_secrets =
-        !volumes.is_empty() || model.as_ref().is_some_and(|model| !model.services.is_empty());
-    // With `-v`, the volumes are gone already. Then only Keyhole knows whether the project had secrets.
-    if !has_secrets && (!removes_secrets || session.manager().await.is_err()) {
-        return Ok(());
-    }
-
-    // The engine keeps a volume that a container still uses, for example after `down SERVICE`.
-    let used = remove_volumes(session, &volumes).await?;
-    let mut reconciler = Reconciler::for_project(session).await.map_err(|failure| {
-        Failure::new(format!(
-            "cannot remove the project from Keyhole; fix this error and repeat the command: \
-             {failure}"
-        ))
-    })?;
-    retire(&mut reconciler, &project, |service| {
-        !used.iter().any(|volume| is_volume_of(volume, service))
-    })
-    .await?;
-    if removes_secrets {
-        remove_secrets(session, &mut reconciler, &project, config.as_ref()).await?;
-    }
-    Ok(())
-}
-
-/// Removes the secrets that a project owns, and the rotations of its databases.
-async fn remove_secrets(
-    session: &DockerSession,
-    reconciler: &mut Reconciler<'_>,
-    project: &str,
-    config: Option<&Value>,
-) -> Result<(), Failure> {
-    let all_secrets =
-        reconciler.manager.api.list_secrets(v1::ListRequest {}).await?.into_inner().secrets;
-    let mut secrets = Vec::from_iter(&all_secrets);
-    secrets.retain(|secret| {
-        secret.labels.get(PROJECT_LABEL).is_some_and(|owner| owner == project)
-            && !config.is_some_and(|config| is_external(config, &secret.name))
-    });
-    // A template has to be removed before its inputs.
-    secrets.sort_by_key(|secret| !secret.templates.is_empty());
-    for secret in secrets {
-        session.warn_if_failed(reconciler.remove_secret(&secret.id).await);
-    }
-    database::remove_unused(session, project, &all_secrets).await
 }

@@ -25,6 +25,11 @@ const OVERRIDE_FILES: [&str; 4] = [
     "docker-compose.override.yaml",
 ];
 
+const NO_COMPOSE: &str = "this needs the plugin 'docker compose' in version 2.24 or newer, and docker has none; \
+     docker-compose 1.29, as in Debian 12, cannot replace it. Install docker-compose-plugin from Docker's repository, or \
+     mount a plain volume with the driver keyhole, which works with 1.29: see 'Plain `docker compose`' in \
+     docs/reference/containers.md";
+
 /// Docker Compose has refused a project.
 #[derive(Debug)]
 pub(super) struct ComposeError {
@@ -161,49 +166,64 @@ impl ComposeResolver {
     /// The directory against which Docker Compose resolves relative paths.
     pub(super) fn project_dir(&self) -> PathBuf {
         match (self.command_line.value(DIR), self.files().next()) {
-            (None, Some(first)) => first.with_file_name("."),
+            (None, Some(first)) => absolute(&first.with_file_name(".")),
             _ => self.dir(),
         }
     }
 
     fn dir(&self) -> PathBuf {
-        std::path::absolute(self.command_line.value(DIR).unwrap_or(".")).unwrap_or_default()
+        absolute(Path::new(self.command_line.value(DIR).unwrap_or(".")))
     }
 
     /// The files in the variable `COMPOSE_FILE`, which may be set in `.env`.
     async fn listed_files(&self) -> Result<Option<Vec<String>>, Failure> {
         let names = ["COMPOSE_FILE", "COMPOSE_PATH_SEPARATOR"];
-        let has_variables = ["COMPOSE_FILE", "COMPOSE_ENV_FILES"]
-            .iter()
-            .any(|name| std::env::var_os(name).is_some())
-            || self.command_line.value("--env-file").is_some()
-            || self.dir().join(".env").exists();
-        if !has_variables {
+        if !self.may_have_variable("COMPOSE_FILE") {
             return Ok(None);
         }
-
-        let mut project = variable_probe(&names);
-        project["services"] = json!({"ask": {"image": "none"}});
-        let project = MemoryFile::new(project.to_string().as_bytes())?;
-        let mut command = program::docker();
-        command
-            .args(&self.docker_options)
-            .arg("compose")
-            .args(self.command_line.options_without(&[DIR, PROJECT]));
-        command.arg(DIR).arg(self.dir()).args([
-            PROJECT,
-            "keyhole",
-            FILE,
-            &project.path(),
-            "config",
-        ]);
-
-        let config = parse(&output(&mut command).await??)?;
+        let config = self.probe(variable_probe(&names), &[PROJECT, "keyhole"]).await?;
         let [files, separator] =
             names.map(|name| probed_value(&config, name).filter(|value| !value.is_empty()));
         Ok(files.map(|files| {
             files.split(separator.as_deref().unwrap_or(":")).map(str::to_owned).collect()
         }))
+    }
+
+    /// Whether an option or a variable names the project, after [`Self::find_files`].
+    pub(super) async fn has_given_name(&self) -> Result<bool, Failure> {
+        const UNNAMED: &str = "keyhole-unnamed";
+        if self.command_line.value(PROJECT).is_some() {
+            return Ok(true);
+        }
+        // Only the variable overrides a name in a file.
+        Ok(self.may_have_variable("COMPOSE_PROJECT_NAME")
+            && self.probe(json!({"name": UNNAMED}), &[]).await?["name"] != UNNAMED)
+    }
+
+    fn may_have_variable(&self, name: &str) -> bool {
+        [name, "COMPOSE_ENV_FILES"].iter().any(|name| std::env::var_os(name).is_some())
+            || self.command_line.value("--env-file").is_some()
+            || self.project_dir().join(".env").exists()
+    }
+
+    /// Resolves `project` in place of the user's files, with their variables.
+    async fn probe(&self, mut project: Value, options: &[&str]) -> Result<Value, Failure> {
+        project["services"] = json!({"ask": {"image": "none"}});
+        let project = MemoryFile::new(project.to_string().as_bytes())?;
+        let mut command = program::docker();
+        command.args(&self.docker_options).arg("compose");
+        command.args(self.command_line.options_without(&[DIR, PROJECT, FILE])).args(options);
+        command.arg(DIR).arg(self.project_dir()).args([FILE, &project.path(), "config"]);
+        parse(&output(&mut command).await??)
+    }
+
+    /// The error for a machine that has no Docker Compose, or only its version 1.
+    pub(crate) async fn missing_compose(&self) -> Option<Failure> {
+        let mut command = program::docker();
+        command.args(&self.docker_options).args(["compose", "version", "--short"]);
+        let version = output(&mut command).await.ok()?;
+        (!version.is_ok_and(|version| !version.starts_with("1.")))
+            .then(|| Failure::command_not_found(NO_COMPOSE))
     }
 
     fn default_files(&self) -> Vec<String> {
@@ -223,6 +243,15 @@ impl ComposeResolver {
         let config = parse(&self.capture(Some(&probe), &["config"]).await??)?;
         Ok(probed_value(&config, name))
     }
+}
+
+/// As in Docker Compose, the path keeps the links that the shell has followed, such as `current`.
+fn absolute(path: &Path) -> PathBuf {
+    let real = std::env::current_dir().unwrap_or_default();
+    let typed = std::env::var_os("PWD").map(PathBuf::from);
+    let typed =
+        typed.filter(|dir| dir.is_absolute() && dir.canonicalize().is_ok_and(|it| it == real));
+    typed.unwrap_or(real).join(path).components().collect()
 }
 
 fn first_existing(dir: &Path, names: &[&str]) -> Option<String> {

@@ -127,6 +127,14 @@ impl ValueSource {
         Ok(Self::Template { text: text.to_owned(), inputs })
     }
 
+    pub(super) fn describe(&self) -> String {
+        match self {
+            Self::File(path) => format!("the file {path}"),
+            Self::Variable(name) => format!("the variable {name}"),
+            _ => "the template".to_owned(),
+        }
+    }
+
     pub(super) fn path(&self) -> Option<&str> {
         match self {
             Self::File(path) => Some(path),

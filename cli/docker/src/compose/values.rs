@@ -10,9 +10,10 @@ use keyhole_secmem::SecretBytes;
 use keyhole_terminal::failure::Failure;
 use keyhole_terminal::value::{generate, read_value};
 
+use super::new_keys::ORIGIN_LABEL;
 use super::resolver::ComposeResolver;
 use super::source::ValueSource;
-use crate::plan::FILE_LABEL;
+use crate::plan::{FILE_LABEL, SecretKind, UpdateTrigger, WantedSecret};
 use crate::reconcile::Reconciler;
 use crate::record::FileAccess;
 use crate::session::DockerSession;
@@ -32,6 +33,30 @@ pub(super) async fn read(
         ValueSource::Generated => generate()?,
         ValueSource::External | ValueSource::Database(_) => return Ok(None),
     }))
+}
+
+/// The secret `name`, for a plan.
+pub(super) fn wanted(
+    resolver: &ComposeResolver,
+    name: &str,
+    source: &ValueSource,
+    access: FileAccess,
+    trigger: UpdateTrigger,
+) -> WantedSecret {
+    let label = match source {
+        ValueSource::Generated => {
+            (ORIGIN_LABEL.to_owned(), resolver.project_dir().display().to_string())
+        }
+        _ => (FILE_LABEL.to_owned(), source.path().unwrap_or_default().to_owned()),
+    };
+    let kind = match source {
+        ValueSource::File(_) | ValueSource::Variable(_) => SecretKind::Value,
+        ValueSource::Template { inputs, .. } => SecretKind::Template { inputs: inputs.clone() },
+        ValueSource::Generated => SecretKind::Generated,
+        ValueSource::External | ValueSource::Database(_) => SecretKind::External,
+    };
+    let source = source.describe();
+    WantedSecret { name: name.to_owned(), labels: [label].into(), source, access, kind, trigger }
 }
 
 /// Adds the remedy for a file that was deleted after Keyhole had stored its value.

@@ -4,7 +4,8 @@ use keyhole_domain::Target;
 use keyhole_proto::v1;
 use keyhole_wire::records::grant_window;
 
-use crate::record::{FileAccess, WantedFile};
+use super::types::{ClusterFacts, PlanRefusal, PlanStep, WantedService};
+use crate::record::{FileAccess, Limit, ServiceRecord, WantedFile};
 
 /// The grants of a service after a change of Docker's list.
 #[derive(Debug, Default)]
@@ -88,6 +89,37 @@ pub(super) fn merge(
         }
     }
     merged
+}
+
+/// Refuses an override file that would widen a grant by accident. A service that has the wider grant
+/// already gains nothing, so it must not be kept down.
+pub(super) fn check_lost_limits(
+    service: &WantedService,
+    facts: &ClusterFacts,
+) -> Result<Vec<PlanStep>, PlanRefusal> {
+    let WantedService { name, wanted, .. } = service;
+    let before = facts.services.get(name).and_then(ServiceRecord::from_service).unwrap_or_default();
+    let mut warnings = Vec::new();
+    for lost in &wanted.lost_limits {
+        let [old, new] =
+            [&before, wanted].map(|it| it.files.iter().find(|file| file.target == lost.target));
+        let is_wide_already = old.zip(new).is_some_and(|(old, new)| {
+            old.secret == new.secret
+                && match lost.limit {
+                    Limit::Field => old.field.is_none(),
+                    Limit::Window => !old.has_window(),
+                }
+        });
+        let text = format!(
+            "service {name}: a later entry in 'secrets:' replaces the earlier one, and drops {lost}; \
+             repeat the setting there, or write 'x-keyhole: !override {{}}' to drop it"
+        );
+        if !is_wide_already {
+            return Err(PlanRefusal(text));
+        }
+        warnings.push(PlanStep::Warn(text));
+    }
+    Ok(warnings)
 }
 
 /// Infers Docker's previous list for a service that Keyhole 0.2 created, which has no record.

@@ -29,6 +29,14 @@ impl MachineList {
         })
     }
 
+    pub(super) fn hostnames(self, machine: &EngineMachine) -> Vec<String> {
+        if !self.has_ids {
+            return self.entries;
+        }
+        let listed = machine.all_nodes.iter().filter(|node| self.entries.contains(&node.id));
+        listed.map(|node| node.hostname.to_ascii_lowercase()).collect()
+    }
+
     pub(super) fn with(mut self, machine: &EngineMachine) -> Result<Self, PlanRefusal> {
         let Some(hostname) = &machine.node else { return Ok(self) };
         let candidates = own_nodes(machine, hostname);

@@ -1,17 +1,15 @@
-//! Rules 1 and 2 for secrets: which ones a project or a stack may change, and when.
+//! Rule 1 for secrets: which ones a project or a stack owns, and the steps that write them.
 
 use std::collections::BTreeMap;
 
-use keyhole_domain::SecretName;
+use keyhole_domain::{REFUSAL_LABEL_PREFIX, SecretName};
 use keyhole_proto::v1;
 
+use super::places::new_place;
 use super::types::*;
+use super::values::{OwnedSecret, ValuePlan, refusal_label};
 use crate::layout::unique_name;
 use crate::record::ServiceRecord;
-
-/// Marks a secret that the project may write, but that `down -v` leaves. Either no file has its value,
-/// or it was there before Keyhole 0.2 let the project write it.
-pub(crate) const ADOPTED_LABEL: &str = "keyhole.adopted-by";
 
 /// The names that a secret may have in Keyhole, the best first. A stack's secrets are found by Docker's
 /// client, so they cannot get other names.
@@ -42,7 +40,7 @@ pub(super) fn plan(
     steps: &mut Vec<PlanStep>,
 ) -> Result<BTreeMap<String, String>, PlanRefusal> {
     let mut names = BTreeMap::new();
-    let mut to_apply = BTreeMap::new();
+    let mut to_apply: BTreeMap<ValueWriter, Vec<StoredValue>> = BTreeMap::new();
     let mut templates = Vec::new();
     for wanted in &request.secrets {
         if wanted.kind == SecretKind::External {
@@ -71,15 +69,27 @@ pub(super) fn plan(
                     wanted.name
                 )));
             }
-            (Some(secret), _) => {
-                let needs_apply = plan_update(&request.owner, wanted, secret, facts, steps);
-                if needs_apply {
-                    to_apply.insert(wanted.name.clone(), secret.id.clone());
+            (Some(stored), _) => {
+                let secret = OwnedSecret { owner: &request.owner, wanted, stored, facts };
+                let existing = stored_value(wanted, stored);
+                match (plan_update(secret, steps)?, &wanted.kind) {
+                    (Some(writer), SecretKind::Value) => {
+                        to_apply.entry(writer).or_default().push(existing)
+                    }
+                    (Some(writer), SecretKind::Template { inputs }) if !writer.only_records => {
+                        templates.push((wanted, inputs, Some(existing)));
+                    }
+                    _ => {}
                 }
-                &secret.name
+                &stored.name
             }
             (None, Some(name)) => {
                 plan_create(&request.owner, wanted, name, facts, steps);
+                if let SecretKind::Template { inputs } = &wanted.kind
+                    && wanted.trigger != UpdateTrigger::AlreadyApplied
+                {
+                    templates.push((wanted, inputs, None));
+                }
                 name
             }
             (None, None) => {
@@ -87,42 +97,100 @@ pub(super) fn plan(
                 &wanted.name
             }
         };
-
-        if let SecretKind::Template { inputs } = &wanted.kind
-            && wanted.trigger != UpdateTrigger::AlreadyApplied
-        {
-            templates.push((wanted, inputs, owned.is_some()));
-        }
         names.insert(wanted.name.clone(), name.clone());
     }
 
-    if !to_apply.is_empty() {
-        steps.push(PlanStep::ApplyValues(to_apply));
-    }
-    for (wanted, inputs, exists) in templates {
-        steps.push(template_step(&request.owner, wanted, inputs, &names, exists));
+    steps.extend(
+        to_apply.into_iter().map(|(writer, secrets)| PlanStep::ApplyValues { writer, secrets }),
+    );
+    // Only now are the names of all inputs known.
+    for (wanted, inputs, existing) in templates {
+        let request = v1::ApplySecretsRequest {
+            template: true,
+            labels: match existing {
+                Some(_) => BTreeMap::new(),
+                None => new_labels(&request.owner, wanted, facts),
+            },
+            input_names: inputs
+                .iter()
+                .map(|(key, name)| (key.clone(), names[name].clone()))
+                .collect(),
+            dry_run: existing.is_some() && wanted.trigger == UpdateTrigger::OneOff,
+            ..Default::default()
+        };
+        let name = names[&wanted.name].clone();
+        steps.push(PlanStep::WriteTemplate {
+            docker_name: wanted.name.clone(),
+            name,
+            request,
+            existing,
+        });
     }
     Ok(names)
 }
 
-/// Returns the step that writes a template. `names` maps Docker's names to Keyhole's, so
-/// templates are planned after all other secrets.
-fn template_step(
-    owner: &Owner,
-    wanted: &WantedSecret,
-    inputs: &BTreeMap<String, String>,
-    names: &BTreeMap<String, String>,
-    exists: bool,
-) -> PlanStep {
-    let request = v1::ApplySecretsRequest {
-        template: true,
-        labels: if exists { BTreeMap::new() } else { labels_with_owner(owner, wanted) },
-        input_names: inputs.iter().map(|(key, name)| (key.clone(), names[name].clone())).collect(),
-        dry_run: exists && wanted.trigger == UpdateTrigger::OneOff,
-        ..Default::default()
+/// The comparisons whose results [`plan`] needs, or with `is_removal` [`removals`].
+pub(crate) fn comparisons(
+    request: &DockerRequest,
+    facts: &ClusterFacts,
+    is_removal: bool,
+) -> Vec<Comparison> {
+    let name_in_keyhole = |name: &String| {
+        let owned = find_owned(request, &candidates(&request.owner, name), facts);
+        let is_external = |it: &WantedSecret| it.name == *name && it.kind == SecretKind::External;
+        match owned {
+            Some(secret) if !request.secrets.iter().any(is_external) => secret.name.clone(),
+            _ => name.clone(),
+        }
     };
-    let name = names[&wanted.name].clone();
-    PlanStep::WriteTemplate { docker_name: wanted.name.clone(), name, request }
+    let compared =
+        with_values(request, facts).filter(|secret| is_removal || secret.needs_comparison());
+    let to_comparison = |OwnedSecret { wanted, stored, .. }| Comparison {
+        docker_name: wanted.name.clone(),
+        name: stored.name.clone(),
+        input_names: match &wanted.kind {
+            SecretKind::Template { inputs } => Some(
+                inputs.iter().map(|(key, name)| (key.clone(), name_in_keyhole(name))).collect(),
+            ),
+            _ => None,
+        },
+    };
+    compared.map(to_comparison).collect()
+}
+
+/// By id, the secrets for which `down -v` has a value, each with the reason if it has to stay.
+pub(crate) fn removals(
+    request: &DockerRequest,
+    facts: &ClusterFacts,
+) -> BTreeMap<String, Option<String>> {
+    with_values(request, facts)
+        .map(|secret| (secret.stored.id.clone(), secret.reason_to_keep()))
+        .collect()
+}
+
+/// The owned secrets to which the request could give a new value.
+fn with_values<'a>(
+    request: &'a DockerRequest,
+    facts: &'a ClusterFacts,
+) -> impl Iterator<Item = OwnedSecret<'a>> {
+    let wanted = request.secrets.iter().filter(|wanted| {
+        matches!(wanted.kind, SecretKind::Value | SecretKind::Template { .. })
+            && wanted.trigger != UpdateTrigger::AlreadyApplied
+            && !facts.is_read_only
+    });
+    wanted.filter_map(|wanted| {
+        let stored = find_owned(request, &candidates(&request.owner, &wanted.name), facts)?;
+        Some(OwnedSecret { owner: &request.owner, wanted, stored, facts })
+    })
+}
+
+fn stored_value(wanted: &WantedSecret, stored: &v1::SecretInfo) -> StoredValue {
+    StoredValue {
+        docker_name: wanted.name.clone(),
+        id: stored.id.clone(),
+        name: stored.name.clone(),
+        source: wanted.source.clone(),
+    }
 }
 
 /// Finds the candidate that the request's owner may write.
@@ -143,11 +211,10 @@ fn find_owned<'a>(
 /// Protects a project's secret from `down -v` once it has no file, as it may be the only copy of its value.
 fn detach_from_file(owner: &Owner, secret: &v1::SecretInfo) -> Option<PlanStep> {
     let Owner::Project(project) = owner else { return None };
-    let label_rm: Vec<String> = [PROJECT_LABEL, FILE_LABEL]
-        .into_iter()
-        .filter(|key| secret.labels.contains_key(*key))
-        .map(str::to_owned)
-        .collect();
+    let is_about_file = |key: &&String| {
+        [PROJECT_LABEL, FILE_LABEL].contains(&key.as_str()) || key.starts_with(REFUSAL_LABEL_PREFIX)
+    };
+    let label_rm = Vec::from_iter(secret.labels.keys().filter(is_about_file).cloned());
     if label_rm.is_empty() || !owns_secret(owner, secret) {
         return None;
     }
@@ -210,11 +277,15 @@ fn describe_secret_owner(secret: &v1::SecretInfo) -> Option<String> {
         .or_else(|| secret.labels.get(ADOPTED_LABEL).map(|name| format!("project {name}")))
 }
 
-fn labels_with_owner(owner: &Owner, wanted: &WantedSecret) -> BTreeMap<String, String> {
+fn new_labels(
+    owner: &Owner,
+    wanted: &WantedSecret,
+    facts: &ClusterFacts,
+) -> BTreeMap<String, String> {
     let mut labels = wanted.labels.clone();
     if let Owner::Project(project) = owner {
         let key = if wanted.kind == SecretKind::Generated { ADOPTED_LABEL } else { PROJECT_LABEL };
-        labels.insert(key.to_owned(), project.clone());
+        labels.extend([(key.to_owned(), project.clone()), new_place(&[], facts).label()]);
     }
     labels
 }
@@ -235,7 +306,7 @@ fn plan_create(
         )));
     }
     if let SecretKind::Value | SecretKind::Generated = wanted.kind {
-        let labels = labels_with_owner(owner, wanted);
+        let labels = new_labels(owner, wanted, facts);
         steps.push(PlanStep::CreateSecret {
             docker_name: wanted.name.clone(),
             name: name.to_owned(),
@@ -249,63 +320,69 @@ fn plan_create(
     }
 }
 
-/// Plans the labels of an owned secret, and returns whether to apply its value.
+/// Plans the labels of an owned secret. Returns in whose name to apply its value, if at all.
 fn plan_update(
-    owner: &Owner,
-    wanted: &WantedSecret,
-    secret: &v1::SecretInfo,
-    facts: &ClusterFacts,
+    secret: OwnedSecret<'_>,
     steps: &mut Vec<PlanStep>,
-) -> bool {
-    let mut label_add = wanted.labels.clone();
-    if let Owner::Project(project) = owner
-        && !owns_secret(owner, secret)
-    {
-        label_add.insert(ADOPTED_LABEL.to_owned(), project.clone());
-    }
-    label_add.retain(|key, value| secret.labels.get(key) != Some(value));
-    if !label_add.is_empty() {
-        let request = v1::UpdateSecretRequest {
-            secret: secret.id.clone(),
-            label_add,
-            label_rm: vec![],
-            ..Default::default()
-        };
-        steps.push(PlanStep::LabelSecret(request));
-    }
-
-    if wanted.kind != SecretKind::Value {
-        return false;
-    }
-    let name = &secret.name;
+) -> Result<Option<ValueWriter>, PlanRefusal> {
+    let OwnedSecret { owner, wanted, stored, facts } = secret;
+    let name = &stored.name;
     match wanted.trigger {
-        UpdateTrigger::AlreadyApplied => false,
-        UpdateTrigger::Deploy => true,
+        UpdateTrigger::AlreadyApplied => return Ok(None),
         UpdateTrigger::OneOff | UpdateTrigger::Start if facts.is_read_only => {
             steps.push(PlanStep::Warn(format!(
                 "secret {name} keeps its value until the next 'up', because you do not have \
                  permission to change secrets"
             )));
-            false
+            return Ok(None);
         }
-        UpdateTrigger::Start => true,
-        UpdateTrigger::OneOff => {
-            let refusal = PlanRefusal(format!(
-                "secret {name} has changed, and 'run' would update it for the other containers \
-                 too: run 'keyhole docker compose up -d' to update them all, or use a separate \
-                 project with -p NAME"
-            ));
-            let docker_name = wanted.name.clone();
-            let secret = Box::new(secret.clone());
-            steps.push(PlanStep::RequireSameValue {
-                docker_name,
-                secret,
-                only_if_used: true,
-                refusal,
-            });
-            true
-        }
+        _ => {}
     }
+    let (writer, mut label_add) = match secret.plan()? {
+        ValuePlan::Offer { origin, labels } => {
+            (ValueWriter { origin, only_records: false }, labels)
+        }
+        ValuePlan::Record { origin, labels } => {
+            (ValueWriter { origin, only_records: true }, labels)
+        }
+        ValuePlan::Keep(reason) => {
+            steps.push(PlanStep::KeepValue { secret: stored_value(wanted, stored), reason });
+            return Ok(None);
+        }
+    };
+
+    if let Owner::Project(project) = owner
+        && !owns_secret(owner, stored)
+    {
+        label_add.insert(ADOPTED_LABEL.to_owned(), project.clone());
+    }
+    label_add.retain(|key, value| stored.labels.get(key) != Some(value));
+    let mut label_rm = vec![refusal_label(&facts.machine)];
+    label_rm.retain(|key| stored.labels.contains_key(key));
+    if !label_add.is_empty() || !label_rm.is_empty() {
+        let secret = stored.id.clone();
+        let request = v1::UpdateSecretRequest { secret, label_add, label_rm, ..Default::default() };
+        steps.push(PlanStep::LabelSecret(request));
+    }
+
+    if wanted.trigger == UpdateTrigger::OneOff
+        && wanted.kind == SecretKind::Value
+        && !writer.only_records
+    {
+        let refusal = PlanRefusal(format!(
+            "secret {name} has changed, and 'run' would update it for the other containers \
+             too: run 'keyhole docker compose up -d' to update them all, or use a separate \
+             project with -p NAME"
+        ));
+        steps.push(PlanStep::RequireSameValue {
+            docker_name: wanted.name.clone(),
+            secret: Box::new(stored.clone()),
+            origin: writer.origin.clone(),
+            only_if_used: true,
+            refusal,
+        });
+    }
+    Ok(Some(writer))
 }
 
 /// Plans the use of a secret that belongs to someone else, or refuses it.
@@ -332,6 +409,7 @@ fn plan_sharing(
             Ok(PlanStep::RequireSameValue {
                 docker_name: name.clone(),
                 secret,
+                origin: facts.machine.origin().to_owned(),
                 only_if_used: false,
                 refusal,
             })

@@ -3,8 +3,8 @@
 use std::collections::BTreeSet;
 
 use keyhole_domain::{
-    Constraint, DATABASE_ADMIN_LABEL, Labels, NodeFacts, NodeId, OnRotate, SWARM_LABEL,
-    UpdateConfig,
+    Constraint, DATABASE_ADMIN_LABEL, LOST_LIMITS_LABEL, Labels, NodeFacts, NodeId, OnRotate,
+    SWARM_LABEL, UpdateConfig,
 };
 use keyhole_proto::v1;
 use keyhole_wire::records::{grant_window, update_config, update_config_record};
@@ -21,6 +21,7 @@ pub(super) fn plan(
     steps: &mut Vec<PlanStep>,
 ) -> Result<(), PlanRefusal> {
     check_wanted(&service)?;
+    steps.extend(grants::check_lost_limits(&service, facts)?);
     let Some(found) = facts.services.get(&service.name) else {
         if service.stage != ContainerStage::Removed {
             create(&request.owner, service, facts, steps)?;
@@ -250,6 +251,8 @@ fn merge(
     merge_setting(&mut on_rotate, before.on_rotate.clone(), record.on_rotate.clone());
     set_label(spec, OnRotate::LABEL, on_rotate);
     set_label(spec, DATABASE_ADMIN_LABEL, record.database_admin.clone());
+    let lost = Vec::from_iter(record.lost_limits.iter().map(ToString::to_string));
+    set_label(spec, LOST_LIMITS_LABEL, (!lost.is_empty()).then(|| lost.join(" and ")));
 
     let mut update = update_config(spec.update);
     merge_setting(&mut update.failure_action, before.failure_action(), record.failure_action());
@@ -374,6 +377,7 @@ fn has_operator_settings(record: &ServiceRecord, spec: &v1::SpecInfo) -> bool {
         RECORD_LABEL,
         OnRotate::LABEL,
         DATABASE_ADMIN_LABEL,
+        LOST_LIMITS_LABEL,
     ];
     let update = UpdateConfig {
         parallelism: record.parallelism,

@@ -16,7 +16,7 @@ struct Keyhole {
 impl Keyhole {
     fn new() -> Self {
         let mut keyhole = Self { facts: ClusterFacts::default(), warnings: Vec::new() };
-        keyhole.on("a");
+        keyhole.on("a").facts.matches.insert("pw".into(), ValueMatch::Current);
         keyhole
     }
 
@@ -110,7 +110,8 @@ impl Keyhole {
             }
             PlanStep::RemoveService { id } => drop(self.facts.services.remove(&id)),
             PlanStep::RequireSameValue { .. }
-            | PlanStep::ApplyValues(_)
+            | PlanStep::ApplyValues { .. }
+            | PlanStep::KeepValue { .. }
             | PlanStep::WriteTemplate { .. } => {}
         }
     }
@@ -161,7 +162,8 @@ fn grant(input: v1::GrantInput) -> v1::GrantInfo {
 fn shop(secrets: &[&str], stage: ContainerStage) -> DockerRequest {
     let secret = |name: &&str| WantedSecret {
         name: (*name).to_owned(),
-        labels: [].into(),
+        labels: [(FILE_LABEL.to_owned(), format!("/srv/shop/{name}"))].into(),
+        source: format!("the file {name}"),
         access: PRIVATE,
         kind: SecretKind::Value,
         trigger: UpdateTrigger::Deploy,
@@ -309,10 +311,11 @@ fn a_project_of_0_2_keeps_its_objects_and_modes_until_it_is_down() {
     keyhole.made_by_0_2("pw");
     for _ in 0..2 {
         let steps = keyhole.run(&up(&["pw"]));
-        assert!(
-            steps.contains(&PlanStep::ApplyValues([("pw".into(), "pw".into())].into())),
-            "{steps:?}"
-        );
+        let applied = steps.iter().find_map(|step| match step {
+            PlanStep::ApplyValues { secrets, .. } => Some(secrets[0].id.as_str()),
+            _ => None,
+        });
+        assert_eq!(applied, Some("pw"), "{steps:?}");
         assert_eq!(keyhole.grants(), ["pw=pw 0 444"]);
         assert!(keyhole.spec().constraints.is_empty());
         assert!(keyhole.warnings[0].contains("source=pw,target=pw,uid=999,gid=999,mode=0600"));
@@ -335,10 +338,34 @@ fn a_secret_of_another_project_is_never_adopted() {
     assert_eq!(keyhole.grants(), [format!("pw={name} 999 600")]);
     // The project keeps its own name when the first one is free again.
     keyhole.facts.secrets.remove("pw");
-    assert_eq!(
-        keyhole.run(&up(&["pw"])),
-        [PlanStep::ApplyValues([("pw".into(), name.clone())].into())]
+    let steps = keyhole.run(&up(&["pw"]));
+    assert!(
+        matches!(&steps[..], [PlanStep::ApplyValues { secrets, .. }] if secrets[0].id == *name),
+        "{steps:?}"
     );
+}
+
+#[test]
+fn each_machine_that_supplied_a_secret_under_0_7_may_still_change_it() {
+    let mut keyhole = Keyhole::new();
+    let file = (FILE_LABEL.to_owned(), "/srv/shop/pw".to_owned());
+    keyhole.secret("pw", project_labels("shop").into_iter().chain([file]));
+    keyhole.facts.matches.insert("pw".into(), ValueMatch::Different);
+    let mut may_write = |machine: &str, directory: &str, origins: &[&str]| {
+        let facts = &mut keyhole.on(machine).facts;
+        facts.secrets.get_mut("pw").unwrap().imported_from =
+            origins.iter().map(|it| (*it).to_owned()).collect();
+        facts.checkout =
+            Checkout { directory: directory.into(), is_unnamed: true, ..Checkout::default() };
+        let mut request = up(&["pw"]);
+        request.secrets[0].labels.insert(FILE_LABEL.to_owned(), format!("{directory}/pw"));
+        plan(&request, facts).is_ok()
+    };
+    assert!(may_write("a", "/srv/shop", &["a"]));
+    assert!(may_write("b", "/opt/shop", &["a", "b"]));
+    assert!(may_write("b", "/opt/shop", &[]), "0.2 recorded no origins");
+    assert!(!may_write("b", "/srv/shop", &["a", "b/read"]));
+    assert!(!may_write("a", "/srv/blog/shop", &["a"]));
 }
 
 #[test]

@@ -256,9 +256,12 @@ impl ApplyRun<'_> {
     ) -> Reply<Applied> {
         let Self { manager, by, .. } = *self;
         let id = secret.id;
-        let action = secret.action(|version| {
-            is_stored_as(manager, by, ValueKey { secret: id, version }, &value)
-        })?;
+        let equals = |version| is_stored_as(manager, by, ValueKey { secret: id, version }, &value);
+        let action = if self.request.only_records {
+            secret.recorded_action(equals)?
+        } else {
+            secret.action(equals)?
+        };
         self.imports.extend(secret.unrecorded_import(action).map(|version| (id, version)));
 
         let mut reply = Applied { labelled: secret.new_labels.is_some(), ..Applied::default() };

@@ -5,7 +5,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use keyhole_domain::{SecretId, SecretName, ValueKey};
+use keyhole_domain::{ImportedVersions, SecretId, SecretName, ValueKey};
 use keyhole_evidence::Change;
 use keyhole_proto::v1;
 use keyhole_state::plan::labels::edit_labels;
@@ -283,6 +283,10 @@ pub(super) fn info(scoped: ScopedState<'_>, secret: &Secret) -> v1::SecretInfo {
         versions: versions.collect(),
         services: scoped.users_of(secret.id),
         certificate: None,
+        imported_from: ImportedVersions::from_labels(&secret.labels)
+            .unwrap_or_default()
+            .origins()
+            .collect(),
         is_result: scoped.state.template(secret.id).is_some(),
         templates: templates.into_iter().collect(),
         origin: secret.origin.as_ref().map(|origin| origin.item.to_string()).unwrap_or_default(),

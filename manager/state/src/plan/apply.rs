@@ -114,6 +114,22 @@ impl ExistingSecret {
         Ok(ApplyAction::Rotate)
     }
 
+    /// As [`Self::action`], for a file that may not replace the value.
+    pub fn recorded_action<E>(
+        &self,
+        equals: impl Fn(Version) -> Result<bool, E>,
+    ) -> Result<ApplyAction, E> {
+        if equals(self.current)? {
+            return Ok(ApplyAction::UpToDate);
+        }
+        for &version in self.history.iter().flat_map(|history| &history.stored) {
+            if equals(version)? {
+                return Ok(ApplyAction::KeepUnedited(version));
+            }
+        }
+        Ok(ApplyAction::KeepUnknown)
+    }
+
     /// The stored version that equals the origin's file, unless the secret already records it.
     pub fn unrecorded_import(&self, action: ApplyAction) -> Option<Version> {
         let version = match action {
@@ -196,6 +212,19 @@ mod tests {
             let action = secret.action(|stored| Ok::<_, ()>(stored == version(equal)));
             assert_eq!(action, Ok(expected), "{imported} {origin:?} {equal}");
             assert_eq!(secret.unrecorded_import(expected), to_record.map(version));
+        }
+    }
+
+    #[test]
+    fn a_file_that_only_records_rotates_nothing() {
+        let secret = existing(1, Some("host"));
+        for (equal, expected) in [
+            (3, ApplyAction::UpToDate),
+            (2, ApplyAction::KeepUnedited(version(2))),
+            (4, ApplyAction::KeepUnknown),
+        ] {
+            let action = secret.recorded_action(|stored| Ok::<_, ()>(stored == version(equal)));
+            assert_eq!(action, Ok(expected));
         }
     }
 

@@ -99,6 +99,8 @@ kinds! {
     LateOpen "late_open" "LATE OPEN" Warning;
     /// A task was refused its start.
     Refused "refused" "REFUSED" Warning;
+    /// A Compose project runs without one of its values or limits.
+    Deployment "deployment" "DEPLOYMENT" Warning;
     /// Tasks are being restarted or notified for a new version, or none is healthy with it.
     Rollout "rollout" "ROLLOUT" Warning;
     /// A value in use or a certificate has expired.

@@ -257,8 +257,16 @@ fn run_seeds(first: u64) {
                 run.both(project, "compose down -v --remove-orphans", &[]);
             }
             let cluster = &run.engines.keyhole.machine.cluster;
-            let left = cluster.ok(["service", "ls", "-q"]) + &cluster.ok(["secret", "ls", "-q"]);
-            assert_eq!(left, "", "{}", run.engines.transcript());
+            let transcript = run.engines.transcript();
+            assert_eq!(cluster.ok(["service", "ls", "-q"]), "", "{transcript}");
+            // Only a value that no listed file or variable has any more is kept.
+            let listed = PROJECTS.map(|project| run.secrets(project, &SERVICES)).concat();
+            let only_copies = run.taken.iter().filter(|(secret, value)| {
+                run.values.get(*secret).is_some_and(|now| now != *value || !listed.contains(secret))
+            });
+            let names = cluster.ok(["secret", "ls", "--format", "{{.Name}}"]);
+            let kept = names.lines().filter(|name| !name.ends_with("_empty"));
+            assert_eq!(kept.count(), only_copies.count(), "{transcript}\n{names}");
         });
     }
 }
