@@ -27,6 +27,8 @@ pub struct AssignedGrant {
     pub value: ValueKey,
     /// The value's length in bytes: the file's size.
     pub size: u32,
+    /// Whether the value is known not to come from a template, for the `user.keyhole.written` attribute.
+    pub is_written: bool,
     /// The secret's name, for the `user.keyhole.secret` attribute and the audit log.
     pub name: SecretName,
     /// Where the file appears.

@@ -178,6 +178,7 @@ mod tests {
                 version: Version::new(version).unwrap(),
             },
             size: 1,
+            is_written: false,
             name: "pw".parse().unwrap(),
             target: format!("pw{id}").parse().unwrap(),
             uid: 0,

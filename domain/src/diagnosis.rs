@@ -19,6 +19,9 @@ impl Diagnosis {
     pub const NO_HBA_ENTRY: Self = Self("pg_hba.conf does not allow this login");
     /// The database session was closed before the command reached it.
     pub const NO_SUCH_SESSION: Self = Self("the session no longer exists");
+    /// MySQL lets only a privileged user close it.
+    pub const FOREIGN_SESSION: Self = Self("the session belongs to another user");
+    pub const PERMISSION_DENIED: Self = Self("permission denied");
     /// Databases also report this if the user does not exist.
     pub const LOGIN_FAILED: Self = Self("the login failed: the credentials are wrong");
     /// PostgreSQL says this only after the authentication has succeeded.
@@ -81,6 +84,10 @@ const CAUSES: &[(&[&str], Diagnosis)] = &[
     (&["(throttlingexception)"], Diagnosis::THROTTLED),
     (&["unable to locate credentials"], Diagnosis("no credentials were found")),
     (&["(expiredtoken"], Diagnosis("the credentials have expired")),
+    (
+        &["(resourcenotfoundexception)"],
+        Diagnosis("AWS has no such secret; check its name and the region"),
+    ),
     (&["you must specify a region"], Diagnosis("no region is set")),
     (&["config profile*could not be found"], Diagnosis("the profile does not exist")),
     (
@@ -98,6 +105,7 @@ const CAUSES: &[(&[&str], Diagnosis)] = &[
     (&["ckr_pin_"], Diagnosis("the PIN is wrong or locked")),
     // Databases
     (&["unknown thread id"], Diagnosis::NO_SUCH_SESSION),
+    (&["error 1095"], Diagnosis::FOREIGN_SESSION),
     (
         &[
             "authentication failed",
@@ -127,7 +135,6 @@ const CAUSES: &[(&[&str], Diagnosis)] = &[
     (&["read-only", "read only"], Diagnosis("the server or the file system is read-only")),
     (&["lock timeout", "lock wait timeout"], Diagnosis("another session holds a lock")),
     (&["error 1819"], Diagnosis("the server's password policy rejects the password")),
-    (&["running without a config file"], Diagnosis("the server has no configuration file")),
     (&["unknown command", "unknown subcommand"], Diagnosis("the server does not know the command")),
     // Any program
     (
@@ -142,7 +149,7 @@ const CAUSES: &[(&[&str], Diagnosis)] = &[
             "must be a superuser",
             "must have admin option",
         ],
-        Diagnosis("permission denied"),
+        Diagnosis::PERMISSION_DENIED,
     ),
     (
         &["connection refused", "connection to the server*was refused"],

@@ -35,6 +35,7 @@ mod task_status;
 mod template;
 mod text_file;
 mod update_config;
+mod value_form;
 mod verdict;
 mod version;
 mod window;
@@ -77,6 +78,7 @@ pub use template::{
 };
 pub use text_file::{EncodingError, NOT_UTF8, decode_text, strip_bom};
 pub use update_config::{FailureAction, UpdateConfig};
+pub use value_form::{FORM_LABEL, ValueEncoding, ValueForm, ValueFormError};
 pub use verdict::Verdict;
 pub use version::{Revision, Timestamp, Version, VersionError};
 pub use window::{AssignedWindow, Window, WindowError};

@@ -22,6 +22,21 @@ pub enum NameError {
     Invalid { kind: &'static str, shown: String, max: usize, allowed: &'static str },
 }
 
+impl NameError {
+    /// Quotes the refused name, for a caller that knows that it is no value.
+    #[must_use]
+    pub fn quoting(mut self, name: &str) -> Self {
+        if let Self::Invalid { shown, .. } = &mut self {
+            *shown = quote(name);
+        }
+        self
+    }
+}
+
+fn quote(name: &str) -> String {
+    format!("{:?}", name.chars().take(80).collect::<String>())
+}
+
 fn validate(
     text: &str,
     kind: &'static str,
@@ -40,11 +55,8 @@ fn validate(
     if is_valid {
         return Ok(());
     }
-    let shown = if kind == "secret" || text.contains('=') {
-        REDACTED.to_owned()
-    } else {
-        format!("{:?}", text.chars().take(80).collect::<String>())
-    };
+    let shown =
+        if kind == "secret" || text.contains('=') { REDACTED.to_owned() } else { quote(text) };
     Err(NameError::Invalid { kind, shown, max, allowed })
 }
 

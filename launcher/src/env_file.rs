@@ -11,6 +11,7 @@ mod value;
 use std::collections::BTreeMap;
 use std::fmt;
 
+pub(crate) use self::value::UNPORTABLE_COMMENT;
 use self::value::{Piece, RawValue};
 use crate::variable::check_value;
 
@@ -23,12 +24,21 @@ const LONE_RETURN: &str = "a line ends with CR alone; save the file with LF or C
 /// Who reads the file. All dialects agree where Compose and python-dotenv do, except as stated.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum EnvDialect {
-    /// Also reads what the template functions `sh` and `env` write, which can be any bytes.
-    Run,
+    /// For `run`, with a file that was stored as given. It can have any bytes.
+    Written,
+    /// As `Written`, but also joins the quoted parts that the template functions `sh` and `env` write.
+    /// Versions from before cluster level 7 are read like this too.
+    Rendered,
     /// Needs one value for each name. The caller checks that the file is UTF-8.
     Import,
-    /// As `Import`, but keeps references and disputed syntax verbatim. The last value of a name wins.
+    /// As `Import`, but removes only the outer quotes of a value. The last value of a name wins.
     Literal,
+}
+
+impl EnvDialect {
+    fn is_for_run(self) -> bool {
+        matches!(self, Self::Written | Self::Rendered)
+    }
 }
 
 pub struct EnvVariable<'a> {
@@ -67,7 +77,7 @@ impl std::error::Error for EnvFileError {}
 
 /// Returns the variables in file order, each name once.
 pub fn parse(file: &[u8], dialect: EnvDialect) -> Result<Vec<EnvVariable<'_>>, EnvFileError> {
-    if dialect != EnvDialect::Run {
+    if !dialect.is_for_run() {
         check_line_ends(file)?;
     }
     let mut parser =
@@ -108,12 +118,19 @@ impl<'a> Parser<'a> {
         };
 
         let mut variable = EnvVariable { line, name, caveat: None, pieces: Vec::new() };
-        if self.dialect == EnvDialect::Run
-            && let Some(pieces) = shell_word::take(rest)?
-        {
+        let may_join = match self.dialect {
+            EnvDialect::Rendered => true,
+            EnvDialect::Written => shell_word::has_spliced_apostrophe(rest),
+            EnvDialect::Import | EnvDialect::Literal => false,
+        };
+        if may_join && let Some(pieces) = shell_word::take(rest)? {
             for piece in pieces {
                 self.push_text(piece, &mut variable);
             }
+        } else if self.dialect == EnvDialect::Literal {
+            let raw = RawValue::take(rest)?;
+            variable.caveat = raw.literal_caveat();
+            self.push_text(raw.as_written, &mut variable);
         } else {
             self.evaluate(&RawValue::take(rest)?, &mut variable)?;
         }
@@ -125,24 +142,11 @@ impl<'a> Parser<'a> {
         raw: &RawValue<'a>,
         variable: &mut EnvVariable<'a>,
     ) -> Result<(), String> {
-        let pieces = raw.pieces();
-        variable.caveat = raw.caveat();
-        if self.dialect == EnvDialect::Literal {
-            let is_reference = |piece: &Piece<'_>| matches!(piece, Piece::Reference(_));
-            match &pieces {
-                Err(syntax) => variable.caveat = Some(syntax),
-                Ok(pieces) if pieces.iter().any(is_reference) => {
-                    variable.caveat = Some("a reference")
-                }
-                Ok(_) => {}
-            }
-            if variable.caveat.is_some() {
-                self.push_text(raw.text, variable);
-                return Ok(());
-            }
+        if self.dialect == EnvDialect::Written && raw.ends_with_escaped_quote() {
+            return Err(r"the value ends with \ in single quotes, which .env parsers interpret differently; put it in double quotes, and write each \ twice".to_owned());
         }
-
-        for piece in pieces.map_err(|syntax| self.ambiguous(syntax))? {
+        variable.caveat = raw.caveat();
+        for piece in raw.pieces().map_err(|syntax| self.ambiguous(syntax))? {
             match piece {
                 Piece::Text(text) => self.push_text(text, variable),
                 Piece::Escaped(byte) => variable.pieces.push(byte),
@@ -158,18 +162,21 @@ impl<'a> Parser<'a> {
     /// Omits the name: if the previous line lost its quotes, the name is part of a value.
     fn ambiguous(&self, syntax: &str) -> String {
         let advice = match self.dialect {
-            EnvDialect::Run => "add | sh in the template",
-            _ => "add --literal to import all values as written",
+            EnvDialect::Written => "",
+            EnvDialect::Rendered => ", or add | sh in the template",
+            EnvDialect::Import | EnvDialect::Literal => {
+                ", or add --literal to import all values as written"
+            }
         };
         format!(
             "the value has {syntax}, which .env parsers interpret differently; put it in single \
-             quotes, or {advice}"
+             quotes{advice}"
         )
     }
 
     /// An import turns CRLF into LF. `run` must not, because the CR may be part of a secret.
     fn push_text(&self, text: &'a [u8], variable: &mut EnvVariable<'a>) {
-        let is_dropped = |byte: &u8| self.dialect != EnvDialect::Run && *byte == b'\r';
+        let is_dropped = |byte: &u8| !self.dialect.is_for_run() && *byte == b'\r';
         variable.pieces.extend(text.split(is_dropped).filter(|piece| !piece.is_empty()));
     }
 
@@ -191,7 +198,7 @@ impl<'a> Parser<'a> {
     }
 
     fn add(&mut self, variable: EnvVariable<'a>) -> Result<(), String> {
-        if self.dialect == EnvDialect::Run {
+        if self.dialect.is_for_run() {
             check_value(variable.name.as_bytes(), &variable.value())?;
         }
         let position = *self.positions.entry(variable.name).or_insert(self.variables.len());

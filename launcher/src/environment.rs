@@ -7,7 +7,7 @@ use std::os::unix::ffi::OsStringExt;
 use std::path::Path;
 use std::process::Command;
 
-use crate::env_file::{self, EnvDialect};
+use crate::env_file::{self, EnvDialect, UNPORTABLE_COMMENT};
 use crate::files::TaskFiles;
 use crate::variable::check_value;
 use crate::{PROGRAM, Variable};
@@ -65,11 +65,22 @@ impl Environment {
 
         for file in &self.files {
             let to_error = |reason: String| LaunchError(format!("--env-file {file}: {reason}"));
-            let content = files.read(file).map_err(to_error)?;
-            let variables = env_file::parse(&content, EnvDialect::Run)
+            let read = files.read(file).map_err(to_error)?;
+            let dialect =
+                if read.is_written() { EnvDialect::Written } else { EnvDialect::Rendered };
+            let variables = env_file::parse(&read.content, dialect)
                 .map_err(|error| to_error(error.to_string()))?;
             for variable in variables {
                 let name = variable.name;
+                if variable.caveat == Some(UNPORTABLE_COMMENT) {
+                    let line = variable.line;
+                    let _ = writeln!(
+                        stderr(),
+                        "{PROGRAM}: warning: {file}, line {line}: {name} has {UNPORTABLE_COMMENT}, \
+                         which Compose would take for a part of the value; move the comment to its \
+                         own line"
+                    );
+                }
                 let value = OsString::from_vec(variable.value());
                 if !self.is_kept(name) {
                     command.env(name, value);
@@ -88,7 +99,7 @@ impl Environment {
                 continue;
             }
             let to_error = |reason: String| LaunchError(format!("variable {name}: {reason}"));
-            let mut value = files.read(file).map_err(to_error)?;
+            let mut value = files.read(file).map_err(to_error)?.content;
             while value.ends_with(b"\n") {
                 value.pop();
             }

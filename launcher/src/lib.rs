@@ -9,6 +9,8 @@ mod files;
 mod health_check;
 mod search_path;
 mod variable;
+#[cfg(target_os = "linux")]
+mod xattr;
 
 pub use environment::{Environment, LaunchError};
 pub use search_path::is_missing_program;

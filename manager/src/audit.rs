@@ -36,7 +36,7 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::mpsc::{self, RecvTimeoutError};
 use std::time::{Duration, Instant};
 
-use keyhole_audit::{Event, EventActor, Read, SecretVersionRef};
+use keyhole_audit::{Event, EventActor, Read, SecretRef, SecretVersionRef};
 use keyhole_domain::NodeId;
 use keyhole_state::{Actor, Envelope, State};
 use parking_lot::{Mutex, MutexGuard};
@@ -95,7 +95,7 @@ const UNAUTHENTICATED_INTERVAL: Duration = Duration::from_secs(10);
 const NODE_LINE_INTERVAL: Duration = Duration::from_secs(600);
 
 /// The number of names and versions that fit into one line.
-const SAME_VALUES_PER_LINE: usize = 4_000;
+const VALUES_PER_LINE: usize = 4_000;
 /// How many reads of one node are logged in a burst.
 const READ_BURST: u32 = 100_000;
 /// After a burst, one read is logged per interval, which is about 30 MB a day.
@@ -257,7 +257,18 @@ impl AuditLog {
     /// Counts a refusal and writes a line about it. If there were too many refusals just now, it is
     /// only counted.
     pub(crate) fn record_refusal(&self, actor: &Actor, action: &'static str, reason: &str) {
-        self.refuse(actor, None, action, reason);
+        self.record_attempt(actor, action, reason, Vec::new());
+    }
+
+    /// As [`Self::record_refusal`], for a request that has named these secrets.
+    pub(crate) fn record_attempt(
+        &self,
+        actor: &Actor,
+        action: &'static str,
+        reason: &str,
+        secrets: Vec<SecretRef>,
+    ) {
+        self.refuse(actor, None, action, reason, secrets);
     }
 
     /// As [`Self::record_refusal`], for a command that another manager forwarded.
@@ -267,10 +278,17 @@ impl AuditLog {
         action: &'static str,
         reason: &str,
     ) {
-        self.refuse(&envelope.actor, NonZero::new(envelope.via), action, reason);
+        self.refuse(&envelope.actor, NonZero::new(envelope.via), action, reason, Vec::new());
     }
 
-    fn refuse(&self, actor: &Actor, via: Option<NonZero<u64>>, action: &'static str, reason: &str) {
+    fn refuse(
+        &self,
+        actor: &Actor,
+        via: Option<NonZero<u64>>,
+        action: &'static str,
+        reason: &str,
+        secrets: Vec<SecretRef>,
+    ) {
         self.refused.fetch_add(1, Ordering::Relaxed);
         let mut inner = self.lock();
         let bucket = match actor {
@@ -280,7 +298,7 @@ impl AuditLog {
         if let Some(suppressed) = bucket.take(Instant::now()) {
             self.shared.write(
                 inner,
-                [line::refusal(self.event_actor(actor), via, action, reason, suppressed)],
+                [line::refusal(self.event_actor(actor), via, action, reason, secrets, suppressed)],
             );
         }
     }
@@ -302,11 +320,23 @@ impl AuditLog {
         action: &'static str,
         values: &[SecretVersionRef],
     ) {
-        let lines: Vec<String> = values
-            .chunks(SAME_VALUES_PER_LINE)
-            .map(|values| line::same_values(self.event_actor(by), action, values))
-            .collect();
-        self.shared.write(self.lock(), lines);
+        for values in values.chunks(VALUES_PER_LINE) {
+            let line = line::same_values(self.event_actor(by), action, values);
+            self.shared.write(self.lock(), [line]);
+        }
+    }
+
+    /// Writes a line about an operator who has learned that these secrets do not have the sent values.
+    pub(crate) fn record_other_values(
+        &self,
+        by: &Actor,
+        action: &'static str,
+        secrets: &[SecretRef],
+    ) {
+        for secrets in secrets.chunks(VALUES_PER_LINE) {
+            let line = line::other_values(self.event_actor(by), action, secrets);
+            self.shared.write(self.lock(), [line]);
+        }
     }
 
     /// Writes the last line of a node's audit log, so that nobody can later rewrite the node's file

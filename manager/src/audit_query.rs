@@ -14,7 +14,7 @@ use futures::future::join_all;
 use keyhole_audit::{Gap, MAX_CHANGES, TOO_MANY_CHANGES, end_of_day, matches_node, start_of_day};
 use keyhole_domain::PREVIOUS_LEVEL;
 use keyhole_proto::v1::{self, AuditKind};
-use keyhole_state::{Pattern, Scope};
+use keyhole_state::{Pattern, Scope, parse_uid};
 use tonic::Status;
 
 pub(crate) use local::{access_row, query_local};
@@ -22,6 +22,8 @@ pub(crate) use local::{access_row, query_local};
 use crate::authz::AuthorizedCaller;
 use crate::manager::Manager;
 use crate::peer_reports::ClusterSessions;
+
+const UNREACHABLE: &str = "is unreachable";
 
 pub(crate) async fn query_cluster(
     manager: &Manager,
@@ -50,6 +52,15 @@ pub(crate) async fn query_cluster(
             Some(member) => format!("{} ({})", member.hostname, member.address),
             None => member.to_string(),
         });
+        // Such a request has changed nothing, so the list of changes is still complete.
+        if query.kind() == AuditKind::Changes
+            && !needs_all_managers(query)
+            && answer.gaps.iter().any(|gap| gap.why == UNREACHABLE)
+        {
+            merged.notes.push(format!(
+                "manager {name} is unreachable, so comparisons and refused requests may be missing"
+            ));
+        }
         for gap in &mut answer.gaps {
             gap.why = format!("manager {name} {}", gap.why);
         }
@@ -63,7 +74,8 @@ pub(crate) async fn query_cluster(
     }
     merged.gaps = remaining_gaps(query, gaps_by_manager);
     merged.gaps.extend(removed_manager_gap(manager, by, query, creations.into_iter().min()));
-    if is_about_reads(query) {
+    let is_about_person = query.kind() == AuditKind::Exposed && parse_uid(&query.actor).is_some();
+    if is_about_reads(query) || is_about_person {
         merged.gaps.extend(silent_node_gaps(manager, by, query).await);
     }
     match query.kind() {
@@ -90,7 +102,7 @@ fn needs_all_managers(query: &v1::AuditQuestion) -> bool {
 fn answer_or_gap(member: u64, answer: Result<v1::AuditAnswer, Status>) -> v1::AuditAnswer {
     answer.unwrap_or_else(|status| {
         tracing::debug!(member, why = status.message(), "cannot query a manager's audit log");
-        v1::AuditAnswer { gaps: vec![gap(Gap::ALWAYS, "is unreachable")], ..Default::default() }
+        v1::AuditAnswer { gaps: vec![gap(Gap::ALWAYS, UNREACHABLE)], ..Default::default() }
     })
 }
 

@@ -6,11 +6,13 @@
 
 mod body_filter;
 mod caller;
+mod named_secrets;
 mod subject;
 
 pub(crate) use body_filter::drop_unauthorized_body;
 pub(crate) use caller::is_in_operator_group;
 pub use caller::{Caller, LocalPeer, operator_group};
+pub(crate) use named_secrets::{NamedSecrets, names_secrets};
 pub(crate) use subject::OLD_IDENTITY;
 pub use subject::{
     Denial, LocalRoot, MemberManager, MemberNode, OperatorSubject, RaftPeer, RenewalCaller,
@@ -70,11 +72,12 @@ pub type AuthorizedOperator = AuthorizedAs<OperatorSubject>;
 pub struct AuthorizedCaller {
     actor: Actor,
     action: &'static str,
+    named: NamedSecrets,
 }
 
 impl<A: Action> Authorized<A> {
-    fn new(actor: Actor, subject: A::Subject) -> Self {
-        Self(AuthorizedAs { caller: AuthorizedCaller { actor, action: A::NAME }, subject })
+    fn new(actor: Actor, subject: A::Subject, named: NamedSecrets) -> Self {
+        Self(AuthorizedAs { caller: AuthorizedCaller { actor, action: A::NAME, named }, subject })
     }
 }
 
@@ -111,6 +114,10 @@ impl AuthorizedCaller {
     pub fn action(&self) -> &'static str {
         self.action
     }
+
+    pub(crate) fn named_secrets(&self) -> &NamedSecrets {
+        &self.named
+    }
 }
 
 /// The action for everything that a manager does by itself. For example, it reports its address and
@@ -138,7 +145,7 @@ impl Subject for OwnManager {
 impl Authorized<OwnWork> {
     /// The proof for this process's own work. `member` is this manager's Raft id.
     pub(crate) fn for_own_work(member: u64) -> Self {
-        Self::new(Actor::Manager(member), OwnManager(()))
+        Self::new(Actor::Manager(member), OwnManager(()), NamedSecrets::default())
     }
 }
 
@@ -190,6 +197,7 @@ pub mod act {
             CreateSecret "secret.create",
             RotateSecrets "secret.rotate",
             ApplySecrets "secret.apply",
+            CompareSecret "secret.compare",
             RollbackSecret "secret.rollback",
             UpdateSecret "secret.update",
             RemoveSecret "secret.rm",
@@ -288,10 +296,12 @@ impl AuthorizationGate {
         {
             self.audit.set_operator_name(id, name);
         }
+        let named = NamedSecrets::of(request);
         match self.replica.read(|state| A::Subject::admit(&caller, state, A::ACT)) {
-            Ok(subject) => Ok(Authorized::new(caller.actor(), subject)),
+            Ok(subject) => Ok(Authorized::new(caller.actor(), subject, named)),
             Err(denied) => {
-                self.audit.record_refusal(&caller.actor(), A::NAME, &denied.reason);
+                let secrets = self.replica.read(|state| named.resolve(state, |_| true));
+                self.audit.record_attempt(&caller.actor(), A::NAME, &denied.reason, secrets);
                 Err(match denied.removed_manager {
                     // `removed_status` makes the removed manager stop. So send it only
                     // when Raft no longer counts this manager's vote.

@@ -256,7 +256,7 @@ impl Manager {
             && let Err(refusal) =
                 self.replica.read_latest(permitted).await.map_err(CommandRefusal::Unavailable)?
         {
-            self.audit.record_refusal(&envelope.actor, by.action(), &refusal.to_string());
+            self.record_refusal(by, &refusal);
             return Err(CommandRefusal::Rejected(refusal));
         }
         let committed =
@@ -284,10 +284,15 @@ impl Manager {
             .map(|command| Envelope { at, actor: by.actor().clone(), via, command })
             .collect();
         if let Err(refusal) = self.replica.read(|state| state.check_batch(&envelopes)) {
-            self.audit.record_refusal(by.actor(), by.action(), &refusal.to_string());
+            self.record_refusal(by, &refusal);
             return Err(CommandRefusal::Rejected(refusal));
         }
         Ok(envelopes.into_iter().map(|envelope| envelope.command).collect())
+    }
+
+    fn record_refusal(&self, by: &AuthorizedCaller, refusal: &Rejection) {
+        let secrets = self.replica.read(|state| by.named_secrets().resolve(state, |_| true));
+        self.audit.record_attempt(by.actor(), by.action(), &refusal.to_string(), secrets);
     }
 
     /// Whether the caller may do `A`. A refusal is not recorded.

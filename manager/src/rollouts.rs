@@ -12,7 +12,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use keyhole_domain::{NodeId, OnRotate, ServiceId};
 use keyhole_proto::v1;
 use keyhole_rollout::{Observation, reload_retry_delay};
-use keyhole_state::{Platform, Rollout, State};
+use keyhole_state::{Rollout, State, Step};
 
 pub(crate) use self::records::sanitize;
 use crate::authz::AuthorizedCaller;
@@ -159,8 +159,7 @@ fn health_request(
         .secrets
         .iter()
         .map(|id| (id.to_string(), patterns.get(id).copied().unwrap_or_default().to_record()));
-    let restarted_by_nodes =
-        rollout.ordered_runs().filter(|replica| replica.platform != Platform::Pod);
+    let restarted_by_nodes = rollout.ordered_steps().filter(|step| !step.is_eviction());
     let retry_delay = if purpose == Purpose::Advance {
         reload_retry_delay(state, rollout, clock::now())
     } else {
@@ -171,14 +170,16 @@ fn health_request(
         change: rollout.change.revision.index,
         secrets: secrets.collect(),
         orders: restarted_by_nodes
-            .map(|replica| v1::RestartOrder {
+            .map(|Step { replica, repeats, .. }| v1::RestartOrder {
                 task: replica.task.to_string(),
                 run: replica.run.clone(),
                 is_broken: rollout.broken_by(replica).is_some(),
                 grace_seconds: 0,
+                repeats: *repeats,
             })
             .collect(),
         may_act: purpose == Purpose::Advance && rollout.progress.pause.is_none(),
+        may_repeat: purpose == Purpose::Advance,
         never_stops: !service.spec.restarts(),
         reload_retry_seconds: retry_delay.map(|delay| delay.as_secs()),
         only_term: service.spec.on_rotate() == Some(OnRotate::TERMINATE),

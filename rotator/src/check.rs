@@ -1,7 +1,7 @@
 //! `keyhole rotator check`: tests a source with a throwaway credential.
 //!
-//! Invariant: the check closes no session, and revokes the credential that it created even if a
-//! step fails.
+//! Invariant: the check closes no session, lets no server rewrite a file, and revokes the credential
+//! that it created even if a step fails.
 
 use std::error::Error;
 
@@ -59,6 +59,7 @@ pub async fn check(
         keep: begun.keep,
         known: begun.known,
         now: false,
+        check: true,
         settings: settings(),
     };
     let created = match sources.call(section, &make).await {
@@ -93,9 +94,9 @@ pub async fn check(
             .await
     }
     .await;
-    let revoked = sources
-        .call(section, &EndRequest { id: test.id.clone(), run, now: false, settings: settings() })
-        .await;
+    let end =
+        EndRequest { id: test.id.clone(), run, now: false, check: true, settings: settings() };
+    let revoked = sources.call(section, &end).await;
     tested?;
     revoked?;
     Ok(CheckReport { login: LoginTest::Passed { id: test.id }, warnings })
@@ -117,7 +118,10 @@ async fn compare_with_source(
         sources.call(section, &request).await?;
     }
     let listed = sources
-        .call(section, &ListRequest { known: ids, try_wrong_password: true, settings })
+        .call(
+            section,
+            &ListRequest { known: ids, try_wrong_password: true, may_save: false, settings },
+        )
         .await?;
 
     let mut problems = listed.problems.clone();

@@ -5,6 +5,7 @@ use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 use keyhole_domain::{SecretName, SectionName, decode_text};
+use keyhole_wire::file::read_file;
 use nix::ifaddrs::getifaddrs;
 use nix::net::if_::InterfaceFlags;
 use toml::{Table, Value};
@@ -12,6 +13,9 @@ use toml::{Table, Value};
 use crate::contract::Settings;
 use crate::schedule::Schedule;
 use crate::source;
+
+/// The size limit of each file with sections.
+pub const MAX_CONFIG_BYTES: usize = 16 << 20;
 
 /// How long a source watches for logins by default. One second would miss a program that logs in
 /// every 8 s.
@@ -164,7 +168,7 @@ pub fn read(path: &Path) -> Result<RotatorConfig, ConfigError> {
     let mut merged = RotatorConfig::default();
     for path in paths {
         let file = path.display();
-        let bytes = std::fs::read(&path).map_err(|error| read_error(&path, error))?;
+        let bytes = read_file(&path, MAX_CONFIG_BYTES).map_err(|error| read_error(&path, error))?;
         let text = decode_text(&bytes).map_err(|error| ConfigError(format!("{file}, {error}")))?;
         let config = parse(text).map_err(|reason| ConfigError(format!("{file}{reason}")))?;
         let earlier_names = merged.names();

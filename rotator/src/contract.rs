@@ -210,6 +210,9 @@ pub struct MakeRequest {
     /// too.
     #[serde(default)]
     pub now: bool,
+    /// Whether the credential is the throwaway of `rotator check`, for which no file may change.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub check: bool,
     pub settings: Settings,
 }
 
@@ -228,6 +231,9 @@ pub struct NewCredential {
     /// When the credential expires, in Unix seconds.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub expires: Option<u64>,
+    /// After a leak, what could not be done. They are reported with the old credential's revocation.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub warnings: Vec<String>,
 }
 
 impl SourceAnswer for NewCredential {
@@ -333,6 +339,9 @@ pub struct EndRequest {
     /// Whether the open sessions are closed, too.
     #[serde(default)]
     pub now: bool,
+    /// As in [`MakeRequest`].
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub check: bool,
     pub settings: Settings,
 }
 
@@ -367,6 +376,9 @@ pub struct ListRequest {
     /// Whether to fill [`CredentialList::unprotected`]. Each try is a line in the server's log.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub try_wrong_password: bool,
+    /// Whether the source may finish a change that it could not save. A check must change no file.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub may_save: bool,
     pub settings: Settings,
 }
 
@@ -502,8 +514,12 @@ mod tests {
     #[test]
     fn json_matches_the_manual() {
         let value = SecretBytes::copy_and_wipe(&mut b"a\"b\n".to_vec()).unwrap();
-        let made =
-            serde_json::to_value(NewCredential { id: "shop_b".into(), value, expires: None });
+        let made = serde_json::to_value(NewCredential {
+            id: "shop_b".into(),
+            value,
+            expires: None,
+            warnings: Vec::new(),
+        });
         assert_eq!(made.unwrap(), json!({"id": "shop_b", "value": "a\"b\n"}));
         let made: NewCredential =
             serde_json::from_str(r#"{"id":"x","value":"a\"b\n","expires":7}"#).unwrap();
@@ -517,7 +533,10 @@ mod tests {
     #[test]
     fn a_value_is_never_printed() {
         let value = SecretBytes::copy_and_wipe(&mut b"hunter2".to_vec()).unwrap();
-        let printed = format!("{:?}", NewCredential { id: "a".into(), value, expires: None });
+        let printed = format!(
+            "{:?}",
+            NewCredential { id: "a".into(), value, expires: None, warnings: Vec::new() }
+        );
         assert!(printed.contains("7 bytes") && !printed.contains("hunter2"), "{printed}");
     }
 }

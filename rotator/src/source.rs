@@ -312,6 +312,7 @@ mod tests {
 
         async fn make(&self) -> Result<crate::contract::NewCredential, Error> {
             let request = MakeRequest {
+                check: false,
                 run: "1-1".parse().unwrap(),
                 keep: vec![],
                 known: vec![],

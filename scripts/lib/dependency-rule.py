@@ -55,7 +55,7 @@ PURE = {
     "view": {"serde", "sha2", "thiserror"},
 }
 # Members that may override the workspace's ban on unsafe code.
-UNSAFE = {"secmem", "node-fs", "sim", "tests"}
+UNSAFE = {"secmem", "node-fs", "launcher", "sim", "tests"}
 # The modules of a program by layer, the highest first.
 LAYERS = {}
 LAYERS["manager"] = [

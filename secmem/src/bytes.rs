@@ -35,6 +35,9 @@ pub struct SecretBytes {
 pub enum ReadError {
     #[error("the value has {size} bytes; the limit is {limit}")]
     TooLarge { limit: usize, size: u64 },
+    /// The counting has stopped before the end of a pipe.
+    #[error("the value has more than {} MiB; the limit is {limit} bytes", COUNT_LIMIT >> 20)]
+    FarTooLarge { limit: usize },
     #[error("the value is empty")]
     Empty,
     #[error("cannot read the value: {0}")]
@@ -94,7 +97,9 @@ impl SecretBytes {
 
         if read > limit {
             let size = count_rest(&mut file, secret.as_mut_slice(), read as u64)?;
-            return Err(ReadError::TooLarge { limit, size });
+            return Err(size.map_or(ReadError::FarTooLarge { limit }, |size| {
+                ReadError::TooLarge { limit, size }
+            }));
         }
         if read == 0 {
             return Err(ReadError::Empty);
@@ -157,15 +162,16 @@ fn read_until_full(file: &mut File, buffer: &mut [u8]) -> io::Result<usize> {
     Ok(filled)
 }
 
-fn count_rest(file: &mut File, scratch: &mut [u8], mut size: u64) -> io::Result<u64> {
+fn count_rest(file: &mut File, scratch: &mut [u8], mut size: u64) -> io::Result<Option<u64>> {
     while size < COUNT_LIMIT {
         match read_until_full(file, scratch)? {
-            0 => return Ok(size),
+            0 => return Ok(Some(size)),
             read => size += read as u64,
         }
     }
     // Only a regular file has a length.
-    Ok(size.max(file.metadata()?.len()))
+    let length = file.metadata()?.len();
+    Ok((length >= size).then_some(length))
 }
 
 impl PartialEq for SecretBytes {
@@ -271,7 +277,7 @@ mod tests {
 
         let endless = File::open("/dev/zero").unwrap();
         let error = SecretBytes::read_from(endless.as_fd(), 1 << 20).unwrap_err();
-        assert!(matches!(error, ReadError::TooLarge { size, .. } if size >= 64 << 20), "{error}");
+        assert!(matches!(error, ReadError::FarTooLarge { .. }), "{error}");
     }
 
     #[test]

@@ -325,6 +325,11 @@ impl Cluster {
         self.ok(["cluster", "join-token", "-q", "worker"]).trim().to_owned()
     }
 
+    /// A token that tests can compare. Any other contains its expiry, and so differs from second to second.
+    pub fn lasting_node_token(&self) -> String {
+        self.ok(["cluster", "join-token", "-q", "--expiry=never", "node"]).trim().to_owned()
+    }
+
     /// Creates secrets with these names, all with the same value.
     pub fn create_secrets(&self, names: impl IntoIterator<Item = String>, value: &[u8]) {
         create_secrets(&self.socket, names, value);

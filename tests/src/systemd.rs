@@ -323,8 +323,13 @@ fn start_watchdog(cgroup: &Path) -> Child {
     command.spawn().expect("any Linux has a shell")
 }
 
+/// The layers of a machine. `scripts/long/old-systemd` makes one for `KEYHOLE_ROOT_LAYER`.
 fn debian_root() -> PathBuf {
-    script_output("debian-root", &[])
+    let debian = script_output("debian-root", &[]);
+    match std::env::var("KEYHOLE_ROOT_LAYER") {
+        Ok(layer) => format!("{layer}:{}", debian.display()).into(),
+        Err(_) => debian,
+    }
 }
 
 /// Runs a script of the project, and returns the path that it prints.

@@ -115,7 +115,10 @@ impl Step {
         }
         pattern.push_str(r"\s*\z");
         let pattern = Regex::new(&pattern).expect("made of escaped parts");
-        pattern.is_match(&format!("{}\n", actual.trim_end()))
+        // Only a slow machine prints these lines.
+        let lines =
+            actual.trim_end().lines().filter(|line| !line.starts_with("still waiting after "));
+        pattern.is_match(&format!("{}\n", Vec::from_iter(lines).join("\n")))
     }
 }
 

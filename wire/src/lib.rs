@@ -8,6 +8,7 @@
 
 pub mod chain;
 pub mod cluster_size;
+pub mod file;
 pub mod format;
 pub mod http2;
 pub mod local_renewal;

@@ -7,6 +7,7 @@ use keyhole_proto::v1::LogInRequest;
 use keyhole_proto::v1::ca_client::CaClient;
 use keyhole_secmem::SecretBytes;
 use keyhole_terminal::failure::Failure;
+use keyhole_wire::file;
 use keyhole_wire::pem;
 use keyhole_wire::tls::certificate::key_and_csr;
 use keyhole_wire::tls::{Identity, IdentityError, LiveTls, connect};
@@ -85,5 +86,5 @@ fn private_key(path: &Path) -> Result<SecretBytes, Failure> {
 }
 
 fn read_file(path: &Path) -> Result<Zeroizing<Vec<u8>>, Failure> {
-    std::fs::read(path).map(Zeroizing::new).map_err(|error| unusable(path, error))
+    file::read_file(path, file::MAX_CREDENTIAL_BYTES).map_err(|error| unusable(path, error))
 }

@@ -9,6 +9,8 @@ use keyhole_proto::v1::operator_client::OperatorClient;
 use keyhole_terminal::failure::Failure;
 use keyhole_wire::tls;
 use keyhole_wire::tls::certificate::csr_for_key;
+use rustix::fs::{Access, access};
+use rustix::io::Errno;
 use tonic::transport::Channel;
 
 use crate::bundle::CredentialBundle;
@@ -61,7 +63,8 @@ impl ManagerClient {
             None if !host::has_manager() => return Err(no_manager_here(global)),
             None => {
                 let path = Path::new(host::MANAGER_SOCKET);
-                (connection::manager_over_unix_waiting(path, wait).await?, None)
+                let channel = connection::manager_over_unix_waiting(path, wait).await;
+                (channel.map_err(|failure| unselected_context(global).unwrap_or(failure))?, None)
             }
             Some(ManagerAddress::Unix(path)) => {
                 (connection::manager_over_unix_waiting(path, wait).await?, None)
@@ -128,7 +131,7 @@ pub async fn renew_certificate(
 }
 
 async fn renew_by_itself(global: &GlobalOptions, context: &Context) -> Result<(), Failure> {
-    rustix::fs::access(&context.dir, rustix::fs::Access::WRITE_OK).map_err(Failure::new)?;
+    access(&context.dir, Access::WRITE_OK).map_err(Failure::new)?;
     // Of several commands that start together, one renews.
     let lock = std::fs::File::open(&context.dir).map_err(Failure::new)?;
     lock.try_lock().map_err(Failure::new)?;
@@ -137,6 +140,20 @@ async fn renew_by_itself(global: &GlobalOptions, context: &Context) -> Result<()
         ContextStore::open(global)?.replace(&renewed)?;
     }
     Ok(())
+}
+
+/// The error for a user who may not use the socket, but has a context. The usual advice, to join the
+/// group, would make them an admin.
+fn unselected_context(global: &GlobalOptions) -> Option<Failure> {
+    if access(host::MANAGER_SOCKET, Access::WRITE_OK) != Err(Errno::ACCESS) {
+        return None;
+    }
+    let names = ContextStore::open(global).and_then(|store| store.names()).ok()?;
+    Some(Failure::new(format!(
+        "no context is selected, and you may not use the manager's socket. Run 'keyhole context \
+         use {}'",
+        names.first()?
+    )))
 }
 
 /// Returns the error for a machine without a manager. Its advice depends on whether it has a node.

@@ -68,7 +68,10 @@ impl SealSequence<'_> {
         self.seal_next(name, value).map_err(|error| {
             let purpose = self.purpose;
             let message = match purpose {
-                InputPurpose::Create | InputPurpose::Rotate | InputPurpose::Apply => {
+                InputPurpose::Create
+                | InputPurpose::Rotate
+                | InputPurpose::Apply
+                | InputPurpose::Compare => {
                     format!("secret {name}: cannot seal its value")
                 }
                 InputPurpose::Backup | InputPurpose::Unlock | InputPurpose::RotateCa => {

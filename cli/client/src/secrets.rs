@@ -3,7 +3,7 @@
 use std::borrow::Borrow;
 use std::fmt;
 
-use keyhole_domain::MAX_REQUEST_BYTES;
+use keyhole_domain::{MAX_REQUEST_BYTES, ValueForm};
 use keyhole_proto::v1;
 use keyhole_proto::v1::rotate_secrets_request::Item as SealedItem;
 use keyhole_rotator::stores::walk::NamedItem;
@@ -101,6 +101,41 @@ impl fmt::Display for AppliedSecret {
 pub fn result_lines(changed: &[v1::SecretChanged]) -> String {
     let results = changed.iter().flat_map(|secret| &secret.results);
     results.map(|result| format!("{}: version {}\n", result.name, result.version)).collect()
+}
+
+/// The secrets with these names or ids, as far as they exist. Unlike an inspection, this refuses
+/// nothing, so it adds no refusal to the audit log.
+pub async fn look_up(
+    manager: &mut ManagerClient,
+    names: Vec<String>,
+) -> Result<FoundSecrets, Status> {
+    let request = v1::ListObjectsRequest { only: names, ..Default::default() };
+    Ok(FoundSecrets(manager.api.list_secrets(request).await?.into_inner().secrets))
+}
+
+/// The result of [`look_up`].
+#[derive(Debug)]
+pub struct FoundSecrets(Vec<v1::SecretInfo>);
+
+impl FoundSecrets {
+    /// `typed` is a name, or the beginning of an id.
+    pub fn get(&self, typed: &str) -> Option<&v1::SecretInfo> {
+        let named = self.0.iter().find(|secret| secret.name == typed);
+        named.or_else(|| self.0.iter().find(|secret| secret.id.starts_with(typed)))
+    }
+}
+
+/// Says that an existing secret keeps a value whose length shows that it is not of this form.
+pub fn other_form_warning(secret: &v1::SecretInfo, form: ValueForm) -> Option<String> {
+    let size = secret.versions.iter().find(|version| version.current)?.size;
+    (size != form.length() as u64).then(|| {
+        format!(
+            "secret {name} keeps its value of {size} bytes, although {form} gives {}; to replace \
+             it: keyhole secret rotate --generate={form} {name}",
+            form.length(),
+            name = secret.name
+        )
+    })
 }
 
 /// Which task has which version of a secret.

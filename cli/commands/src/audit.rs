@@ -1,6 +1,7 @@
 //! The commands below `keyhole audit` that query the cluster's audit log.
 
 pub(crate) mod query;
+pub(crate) mod time_arg;
 
 use clap::Subcommand;
 use keyhole_client::options::global::GlobalOptions;

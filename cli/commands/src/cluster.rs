@@ -10,6 +10,7 @@ mod update;
 pub(crate) mod which_command;
 
 use std::path::PathBuf;
+use std::time::Instant;
 
 use clap::{Args, Subcommand, ValueEnum};
 use keyhole_client::contexts::ContextStore;
@@ -19,6 +20,7 @@ use keyhole_client::options::labels::{self, Label};
 use keyhole_proto::v1;
 use keyhole_terminal::console::Console;
 use keyhole_terminal::failure::Failure;
+use keyhole_terminal::text::time::parse_duration;
 
 use crate::expiry::{self, Expiry};
 use crate::manager::admin::{STALE_TOKENS, warn_of_stale_tokens};
@@ -124,7 +126,7 @@ pub struct ClusterJoinTokenArgs {
     #[arg(long, value_name = "KEY=VALUE")]
     label: Vec<Label>,
     /// Remove such a node once it has been offline for this time; it returns if it is still alive
-    #[arg(long, value_name = "TIME", value_parser = humantime::parse_duration)]
+    #[arg(long, value_name = "TIME", value_parser = parse_duration)]
     remove_after: Option<std::time::Duration>,
     /// Role of the new machine; 'worker' is an alias for 'node'
     role: Role,
@@ -147,6 +149,9 @@ pub struct ClusterCaArgs {
     /// Wait until the previous CA is no longer trusted
     #[arg(long, requires = "rotate")]
     wait: bool,
+    /// Stop waiting after this time, with exit code 1
+    #[arg(long, value_name = "TIME", value_parser = parse_duration, requires = "wait")]
+    wait_timeout: Option<std::time::Duration>,
     /// Use this root CA certificate (PEM) instead of generating one
     #[arg(long, value_name = "FILE", requires = "rotate", requires = "ca_key")]
     ca_cert: Option<PathBuf>,
@@ -308,6 +313,7 @@ impl ClusterCaArgs {
             manager = ManagerClient::connect(global).await?;
         }
 
+        let started = Instant::now();
         while self.wait && cluster.ca_number == number && cluster.former_cas_until > 0 {
             let left = cluster.former_certificates;
             // By itself, the cluster would wait for copies of key files that it has not seen.
@@ -316,14 +322,38 @@ impl ClusterCaArgs {
                     v1::UpdateClusterRequest { forget_former_cas: true, ..Default::default() };
                 manager.api.update_cluster(request).await?;
             }
-            console.progress(&format!(
-                "waiting for {left} managers, nodes and operators to renew their certificates"
-            ));
+            let awaited = describe_renewals(&cluster);
+            if left > 0 && self.wait_timeout.is_some_and(|timeout| started.elapsed() >= timeout) {
+                console.progress("");
+                return Err(Failure::new(format!(
+                    "root CA {number} was created, but the previous one is still trusted: {awaited}"
+                ))
+                .with_details([
+                    "a node renews while it is online, and an operator with 'keyhole operator renew'".to_owned(),
+                    "remove a node that is gone for good, and an operator whose key nobody uses".to_owned(),
+                    "to lock out all who have not renewed: keyhole cluster update --forget-former-ca".to_owned(),
+                ]));
+            }
+            console.waiting(&awaited, started.elapsed());
             cluster =
                 lock::poll_status(&mut manager, &format!("root CA {number} was created")).await?;
         }
+        console.progress("");
         console.line(&format!("root CA {number}"))
     }
+}
+
+fn describe_renewals(cluster: &v1::ClusterInfo) -> String {
+    let (count, named) = (cluster.former_certificates as usize, &cluster.awaited_renewals);
+    let mut text =
+        format!("{} to be renewed", keyhole_terminal::render::pluralize(count, "certificate"));
+    if !named.is_empty() {
+        text += &format!(", of {}", named.join(", "));
+    }
+    if (1..count).contains(&named.len()) {
+        text += " and others";
+    }
+    text
 }
 
 /// Says what the earlier join tokens of nodes have left behind.

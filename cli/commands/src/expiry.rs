@@ -27,7 +27,7 @@ impl FromStr for Expiry {
         if text == "never" {
             return Ok(Self::Never);
         }
-        let time = humantime::parse_duration(text).map_err(|error| error.to_string())?;
+        let time = time::parse_duration(text)?;
         let seconds = NonZero::new(time.as_secs());
         seconds
             .map(Self::Seconds)

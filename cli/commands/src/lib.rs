@@ -13,6 +13,7 @@ mod login;
 mod manager;
 mod node;
 mod operator;
+mod reactions;
 mod secret;
 mod service;
 pub mod status;

@@ -444,7 +444,8 @@ impl OperatorRmArgs {
             console.note(&format!(
                 "To list the values that this operator may know: keyhole audit exposed --operator \
                  {}",
-                removed.id
+                // Unlike the id, the name includes the operators that this one has replaced.
+                removed.name
             ));
             console.line(&removed.name)
         };

@@ -4,7 +4,9 @@ pub(crate) mod advice;
 mod apply;
 pub(crate) mod canary;
 mod change;
+mod compare;
 mod delivery;
+mod generate;
 mod import;
 mod patience;
 mod read_wait;
@@ -27,6 +29,7 @@ use clap::{Args, Subcommand};
 use keyhole_client::manager::{ManagerClient, failure_about};
 use keyhole_client::options::global::GlobalOptions;
 use keyhole_client::options::labels::{self, Label};
+use keyhole_domain::ValueForm;
 use keyhole_proto::v1;
 use keyhole_terminal::console::Console;
 use keyhole_terminal::failure::Failure;
@@ -42,13 +45,14 @@ pub enum SecretCommand {
     /// Create a secret from a file or standard input
     #[command(after_help = "Examples:\n  \
         keyhole secret create --generate db_password\n  \
+        keyhole secret create --generate=hex:32 session_key   # 64 hex digits\n  \
         keyhole secret create -l env=prod tls_key ./key.pem\n  \
         keyhole secret create --expires 2099-01-02 api_token ./token")]
     Create(SecretCreateArgs),
     /// Replace the value of existing secrets, also in running tasks
     #[command(after_help = "Examples:\n  \
         keyhole secret rotate db_password ./new_password\n  \
-        openssl rand -base64 32 | keyhole secret rotate --trim-newline --wait db_password -\n  \
+        keyhole secret rotate --generate --wait api_key session_key  # each keeps its form\n  \
         keyhole secret rotate --canary db_password ./new_password   # in one task first\n  \
         keyhole secret rotate tls_cert=cert.pem tls_key=key.pem     # both in one step\n\n\
         Each rotation creates a new version, which tasks get when they next open the file. To \
@@ -57,10 +61,18 @@ pub enum SecretCommand {
     /// Create missing secrets, and rotate those whose value differs
     #[command(after_help = "Examples:\n  \
         keyhole secret apply db_password ./password\n  \
+        keyhole secret apply --generate=base64:32 session_key   # only if it is missing\n  \
         keyhole secret apply -l env=prod tls_cert=cert.pem tls_key=key.pem\n\n\
         Use this in scripts: unlike 'keyhole secret create' and 'keyhole secret rotate', it is \
         safe to repeat. It prints the outcome: created, rotated, new labels or unchanged.")]
     Apply(apply::SecretApplyArgs),
+    /// Ask which stored version equals a value, without changing anything
+    #[command(after_help = "Examples:\n  \
+        keyhole secret compare db_password ./password\n  \
+        pass show shop/db | keyhole secret compare --trim-newline db_password -\n\n\
+        It prints the matching version and its services, and exits with 1 unless that is the \
+        current one. It needs the role writer or admin, and the audit log records it.")]
+    Compare(compare::SecretCompareArgs),
     /// Create secrets from a .env file, Vault, AWS, Kubernetes or SOPS
     #[command(after_help = "Examples:\n  \
         keyhole secret import --prefix shop. --env-file .env\n  \
@@ -94,6 +106,7 @@ pub enum SecretCommand {
         after_help = keyhole_terminal::help::list("Examples:\n  \
         keyhole secret ls -f label=env=prod\n  \
         keyhole secret ls -q -f name=db_\n  \
+        keyhole secret ls -f unused=true   # no template has them, and no service in your scope\n  \
         keyhole secret ls --format 'table {{.Name}}\\t{{.Version}}'", &show::COLUMNS)
     )]
     Ls(keyhole_terminal::render::listing::ListOptions),
@@ -151,6 +164,8 @@ pub struct SecretCreateArgs {
     #[command(flatten)]
     value: ValueOptions,
     #[command(flatten)]
+    generate: generate::GenerateOption,
+    #[command(flatten)]
     expiry: values::ExpiryOption,
     /// Accept a value that is marked as leaked for a removed secret of this name
     #[arg(long)]
@@ -158,7 +173,6 @@ pub struct SecretCreateArgs {
     /// Name of the secret
     name: String,
     /// File with the value, or - for standard input
-    #[arg(conflicts_with = "generate")]
     file: Option<PathBuf>,
 }
 
@@ -196,6 +210,7 @@ impl SecretCommand {
             Self::Retry(retry) => retry.run(global, console).await,
             Self::Rotate(rotate) => rotate.run(global, console).await,
             Self::Apply(apply) => apply.run(global, console).await,
+            Self::Compare(compare) => compare.run(global, console).await,
             Self::Import(import) => import.run(global, console).await,
             Self::Rollback(rollback) => rollback.run(global, console).await.map_err(|failure| {
                 remedy::if_not_found(failure, "to list versions: keyhole secret history SECRET")
@@ -226,23 +241,26 @@ impl SecretCreateArgs {
             )
             .with_details(remedy::value_commands("create", "NAME")));
         }
-        let name = remedy::parse_name(&self.name)?;
-        let labels = labels::to_map(&self.label)?;
+        let mut labels = labels::to_map(&self.label)?;
         let expires_at = self.expiry.expires_at(console)?;
-        let file = match self.file {
-            Some(file) => file,
-            None if self.value.generate => PathBuf::new(),
-            None => {
-                return Err(Failure::usage(remedy::FILE_REQUIRED)
-                    .with_details(remedy::value_commands("create", "NAME")));
-            }
+        let (name, value) = if let Some(form) = self.generate.form {
+            let file = self.file.map(|file| file.display().to_string());
+            let args = Vec::from_iter([self.name].into_iter().chain(file));
+            labels.extend(form.map(ValueForm::label));
+            (generate::parse_name(&args)?, value::generate(form)?)
+        } else {
+            let name = remedy::parse_name(&self.name)?;
+            let file = self.file.ok_or_else(|| {
+                Failure::usage(remedy::FILE_REQUIRED)
+                    .with_details(remedy::value_commands("create", "NAME"))
+            })?;
+            (name, values::read_one("create", &self.name, &file, self.value, console)?)
         };
-        let value = values::read_one("create", name.as_str(), &file, self.value, console)?;
         let mut manager = ManagerClient::connect(global).await?;
         let recipient = manager.seal_recipient().await?;
         let request = v1::CreateSecretRequest {
             value: Some(recipient.seal(InputPurpose::Create, name.as_str(), &value)?),
-            name: self.name,
+            name: name.to_string(),
             labels,
             expires_at,
             allow_empty: self.value.allow_empty,

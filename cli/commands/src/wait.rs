@@ -5,6 +5,7 @@ use std::time::Duration;
 use clap::Args;
 use keyhole_terminal::console::Console;
 use keyhole_terminal::failure::Failure;
+use keyhole_terminal::text::time::parse_duration;
 use tokio::time::{Instant, sleep, timeout};
 
 /// Time between two attempts to reach a daemon that is starting.
@@ -20,7 +21,7 @@ pub struct WaitTimeout {
     #[arg(
         long,
         value_name = "TIME",
-        value_parser = humantime::parse_duration,
+        value_parser = parse_duration,
         default_value = "1m",
         requires = "wait"
     )]

@@ -86,8 +86,8 @@ impl Proxy {
             {
                 rollouts::inspect(session, project, request).await
             }
-            (&Method::DELETE, ["containers", _], Some(project)) => {
-                containers::remove(session, project, request).await
+            (&Method::DELETE, ["containers", id], Some(project)) => {
+                containers::remove(session, project, id, request).await
             }
             (&Method::POST, ["containers", id, "exec"], _) => {
                 launcher::exec(session, id, request).await

@@ -2,7 +2,7 @@
 
 use std::collections::BTreeSet;
 
-use keyhole_proto::v1;
+use keyhole_proto::v1::{self, list_objects_request::Detail};
 use keyhole_terminal::failure::Failure;
 use serde_json::json;
 
@@ -82,8 +82,8 @@ pub(crate) async fn retire(
     project: &String,
     is_gone: impl Fn(&str) -> bool,
 ) -> Result<(), Failure> {
-    let all_services =
-        reconciler.manager.api.list_services(v1::ListRequest {}).await?.into_inner().services;
+    let request = v1::ListObjectsRequest { detail: Detail::Summary.into(), ..Default::default() };
+    let all_services = reconciler.manager.api.list_services(request).await?.into_inner().services;
     let names: BTreeSet<String> = all_services
         .into_iter()
         .filter(|service| {

@@ -79,8 +79,14 @@ async fn find(
 async fn list(session: &DockerSession, query: &str) -> Result<Response, Failure> {
     let filters = filters(query)?;
     templates::write_deferred(session).await?;
-    let mut secrets =
-        session.manager().await?.api.list_secrets(v1::ListRequest {}).await?.into_inner().secrets;
+    let mut secrets = session
+        .manager()
+        .await?
+        .api
+        .list_secrets(v1::ListObjectsRequest::default())
+        .await?
+        .into_inner()
+        .secrets;
     secrets.retain(|secret| {
         let subject = FilterSubject {
             id: &secret.id,

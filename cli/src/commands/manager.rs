@@ -18,6 +18,7 @@ use keyhole_manager::kubernetes::{KubernetesConfig, grant_restarts};
 use keyhole_manager::unlock::UnlockProgram;
 use keyhole_terminal::console::Console;
 use keyhole_terminal::failure::Failure;
+use keyhole_terminal::text::time::parse_duration;
 
 use crate::commands::audit::AuditOptions;
 use crate::options::config::{LayeredCommand, UnitEnvironment};
@@ -100,7 +101,7 @@ pub(crate) struct ManagerRunArgs {
     #[arg(long, value_name = "NAME")]
     unlock_with: Option<UnlockProgram>,
     /// Lifetime of certificates with --init, at least 10s
-    #[arg(long, value_name = "TIME", value_parser = humantime::parse_duration)]
+    #[arg(long, value_name = "TIME", value_parser = parse_duration)]
     pub(crate) cert_expiry: Option<Duration>,
     /// Only prepare the start of the packaged unit
     #[arg(long, hide = true)]

@@ -16,6 +16,7 @@ use keyhole_node_fs::process::supervisor::{SupervisorError, upgrade};
 use keyhole_node_fs::serve::caller::IdentitySource;
 use keyhole_terminal::console::Console;
 use keyhole_terminal::failure::Failure;
+use keyhole_terminal::text::time::parse_duration;
 
 use crate::options::logs::LogOptions;
 use crate::options::metrics::MetricsOptions;
@@ -67,7 +68,7 @@ pub(crate) struct NodeRunArgs {
     #[arg(long)]
     pub(crate) allow_delegated_parent: bool,
     /// How long after a task exits its service can still start tasks while the node is offline
-    #[arg(long, value_name = "TIME", value_parser = humantime::parse_duration, default_value = "1h")]
+    #[arg(long, value_name = "TIME", value_parser = parse_duration, default_value = "1h")]
     offline_grace: Duration,
     /// Raise the CPU weight of this node's pod or cgroup to at least this; a unit has 100
     #[arg(long, value_name = "WEIGHT", value_parser = clap::value_parser!(u32).range(1..=10_000))]

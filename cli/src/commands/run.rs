@@ -25,6 +25,7 @@ use keyhole_proto::v1;
 use keyhole_proto::v1::control_client::ControlClient;
 use keyhole_terminal::console::Console;
 use keyhole_terminal::failure::Failure;
+use keyhole_terminal::text::time::parse_duration;
 use rustix::fs::{Access, access};
 use tokio::runtime::Runtime;
 use tonic::transport::Channel;
@@ -52,7 +53,7 @@ pub(crate) struct RunArgs {
     #[arg(long, value_parser = numeric_id)]
     gid: Option<u32>,
     /// Time to wait for the task's files
-    #[arg(long, value_name = "TIME", value_parser = humantime::parse_duration, default_value = DEFAULT_WAIT)]
+    #[arg(long, value_name = "TIME", value_parser = parse_duration, default_value = DEFAULT_WAIT)]
     wait: Duration,
     /// Set a variable from one of the task's secret files, without trailing newlines
     #[arg(long, value_name = "NAME=FILE")]

@@ -13,6 +13,7 @@ use keyhole_terminal::failure::Failure;
 use keyhole_terminal::render::datum::Datum;
 use keyhole_terminal::render::filter::{Filter, FilterSubject};
 use keyhole_terminal::render::listing::{Columns, ListOptions, Listing, cell, truncate_id};
+use keyhole_terminal::text::time::parse_duration;
 use keyhole_terminal::text::{natural, time};
 
 /// Default limit for waiting until a task has its files.
@@ -63,7 +64,7 @@ pub(crate) struct TaskAddArgs {
     #[arg(long)]
     allow_delegated: bool,
     /// Time to wait for the task's files
-    #[arg(long, value_name = "TIME", value_parser = humantime::parse_duration, default_value = DEFAULT_WAIT)]
+    #[arg(long, value_name = "TIME", value_parser = parse_duration, default_value = DEFAULT_WAIT)]
     wait: Duration,
 }
 

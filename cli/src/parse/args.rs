@@ -19,7 +19,7 @@ use crate::parse::{complete, man};
     subcommand_required = true,
     arg_required_else_help = true,
     after_help = "Examples:\n  \
-        openssl rand -base64 32 | keyhole secret create --trim-newline db_password -\n  \
+        keyhole secret create --generate db_password\n  \
         keyhole service create web --secret source=db_password,uid=33,mode=0400\n  \
         keyhole run --service web -- ./app            # reads /run/secrets/db_password\n\n\
         Options can also be set in the environment (KEYHOLE_MANAGER_RUN_LISTEN) or in --config FILE.\n\

@@ -108,6 +108,7 @@ pub(crate) fn print_candidates(shell: &OsStr, argv: &[OsString], command: fn() -
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 enum NameKind {
     Secret,
+    RemovedSecret,
     /// The arguments of `secret rotate` and `apply`: `NAME FILE` or `NAME=FILE`.
     Rotation,
     Service,
@@ -126,6 +127,7 @@ fn kind(verb: &str, id: &str) -> Option<NameKind> {
         // The arguments `secrets` and `services` of this command are patterns, not names.
         ("operator create", _) => return None,
         ("secret rotate" | "secret apply", "what") => NameKind::Rotation,
+        ("secret restore", "secrets") => NameKind::RemovedSecret,
         (_, "secret" | "secrets" | "secret_add" | "secret_rm") => NameKind::Secret,
         (_, "service" | "services") => NameKind::Service,
         (_, "node" | "nodes" | "node_add") => NameKind::Node,
@@ -219,7 +221,7 @@ impl Completer {
     }
 
     fn names(&self, kind: NameKind, prefix: &str) -> Vec<CompletionCandidate> {
-        let mut names = names(&self.line, kind).unwrap_or_default();
+        let mut names = names(&self.line, kind, prefix).unwrap_or_default();
         names.retain(|(name, _)| name.starts_with(prefix));
         names.sort_by(|(a, _), (b, _)| keyhole_terminal::text::natural::compare(a, b));
         names
@@ -229,12 +231,13 @@ impl Completer {
     }
 }
 
-/// All names of this kind, each with a short description. `None` after an error, or if the cluster
+/// The names of this kind, at least those with this prefix, each with a short description. `None` after an error, or if the cluster
 /// does not answer in time.
-fn names(line: &PartialCommandLine, kind: NameKind) -> Option<Vec<(String, String)>> {
+fn names(line: &PartialCommandLine, kind: NameKind, prefix: &str) -> Option<Vec<(String, String)>> {
     let global = global(line)?;
     let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build().ok()?;
-    let fetch = async { tokio::time::timeout(CLUSTER_TIMEOUT, fetch_names(&global, kind)).await };
+    let fetch =
+        async { tokio::time::timeout(CLUSTER_TIMEOUT, fetch_names(&global, kind, prefix)).await };
     runtime.block_on(fetch).ok()?.ok()
 }
 
@@ -250,6 +253,7 @@ fn global(PartialCommandLine { typed, command }: &PartialCommandLine) -> Option<
 async fn fetch_names(
     global: &GlobalOptions,
     kind: NameKind,
+    prefix: &str,
 ) -> Result<Vec<(String, String)>, Failure> {
     if kind == NameKind::Task {
         let mut node = connection::node(&global.node_socket).await?;
@@ -261,16 +265,28 @@ async fn fetch_names(
         return Ok(names.into_iter().map(|name| (name, "context".to_owned())).collect());
     }
     let mut api = ManagerClient::connect(global).await?.api;
+    let request = v1::ListObjectsRequest {
+        name_prefixes: vec![prefix.to_owned()],
+        detail: v1::list_objects_request::Detail::Name.into(),
+        ..Default::default()
+    };
     Ok(match kind {
         NameKind::Secret | NameKind::Rotation => {
-            let secrets = api.list_secrets(v1::ListRequest {}).await?.into_inner().secrets;
+            let secrets = api.list_secrets(request).await?.into_inner().secrets;
             secrets
                 .into_iter()
                 .map(|secret| (secret.name, format!("secret, version {}", secret.current)))
                 .collect()
         }
+        NameKind::RemovedSecret => {
+            let removed = api.list_removed_secrets(v1::ListRequest {}).await?.into_inner().secrets;
+            removed
+                .into_iter()
+                .filter_map(|removed| Some((removed.secret?.name, "removed secret".to_owned())))
+                .collect()
+        }
         NameKind::Service | NameKind::Task | NameKind::Context => {
-            let services = api.list_services(v1::ListRequest {}).await?.into_inner().services;
+            let services = api.list_services(request).await?.into_inner().services;
             services
                 .into_iter()
                 .map(|service| (service.name, format!("service, {} tasks", service.running)))

@@ -157,6 +157,7 @@ fn service(constraints: &[&str]) -> ServiceInfo {
         updated_at: BASE_TIME,
         index: 14,
         spec: Some(SpecInfo {
+            omitted_grants: 0,
             any_node: false,
             labels: labels(&[("tier", "front")]),
             grants: vec![grant],
@@ -239,6 +240,7 @@ fn changed(name: &str, version: u64) -> SecretChanged {
         warnings: Vec::new(),
         results: Vec::new(),
         causes_restarts: false,
+        reactions: Default::default(),
     }
 }
 
@@ -309,6 +311,13 @@ impl Operator for FakeManager {
         Ok(Response::new(SecretsApplied { items: applied }))
     }
 
+    async fn compare_secret(
+        &self,
+        _: Request<CompareSecretRequest>,
+    ) -> RpcResult<SecretComparison> {
+        Err(Status::unimplemented(""))
+    }
+
     async fn restore_secret(&self, _: Request<RestoreSecretRequest>) -> RpcResult<SecretChanged> {
         Err(Status::unimplemented(""))
     }
@@ -361,7 +370,7 @@ impl Operator for FakeManager {
         Ok(removed)
     }
 
-    async fn list_secrets(&self, _: Request<ListRequest>) -> RpcResult<SecretList> {
+    async fn list_secrets(&self, _: Request<ListObjectsRequest>) -> RpcResult<SecretList> {
         let secrets = vec![secret('a', "db10", 3), secret('b', "db2", 1)];
         Ok(Response::new(SecretList { secrets }))
     }
@@ -547,7 +556,7 @@ impl Operator for FakeManager {
         Ok(removed('s', &name))
     }
 
-    async fn list_services(&self, _: Request<ListRequest>) -> RpcResult<ServiceList> {
+    async fn list_services(&self, _: Request<ListObjectsRequest>) -> RpcResult<ServiceList> {
         Ok(Response::new(ServiceList { services: vec![service(&["node.labels.zone==eu"])] }))
     }
 
@@ -737,6 +746,7 @@ impl Operator for FakeManager {
             ca_since: BASE_TIME,
             keys_since: BASE_TIME,
             former_certificates: 0,
+            awaited_renewals: Vec::new(),
             ca_certificate: vec![7; 50].into(),
             unlock_key_unseen: false,
             backup_of_former_ca: true,

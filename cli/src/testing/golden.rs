@@ -29,7 +29,7 @@ fn lists_are_filtered_and_formatted_by_the_client() {
     let ran = keyhole(&["secret", "ls", "-f", "colour=red"]);
     assert_eq!(
         ran.err,
-        "keyhole: invalid filter 'colour'; valid filters are id, name, names, label, removed\n"
+        "keyhole: invalid filter 'colour'; valid filters are id, name, names, label, removed, unused\n"
     );
     assert_eq!(ran.code, 2);
 }

@@ -8,9 +8,10 @@ use std::io::{self, IsTerminal};
 use std::os::fd::{AsFd, BorrowedFd};
 use std::path::Path;
 
+use base64::prelude::{BASE64_STANDARD, Engine};
 use clap::Args;
-use keyhole_domain::has_stray_newline;
 use keyhole_domain::{MAX_SECRET_BYTES, NOT_UTF8, SecretName, ValueLenError};
+use keyhole_domain::{ValueEncoding, ValueForm, has_stray_newline};
 use keyhole_secmem::{ReadError, SecretBytes, harden};
 use rustix::fs::{FileType, fstat, stat};
 
@@ -18,7 +19,7 @@ use crate::console::Console;
 use crate::failure::Failure;
 use crate::prompt::{EndKey, read_hidden};
 
-const GENERATED_BYTES: usize = 32;
+const GENERATED_LETTERS: usize = 32;
 
 /// Forbids core dumps of this process. Also, other processes without privileges can no longer read
 /// its memory.
@@ -37,13 +38,10 @@ pub struct ValueOptions {
     /// Accept an empty value
     #[arg(long)]
     pub allow_empty: bool,
-    /// Generate 32 random letters and digits instead of reading a file
-    #[arg(long, conflicts_with_all = ["trim_newline", "allow_empty"])]
-    pub generate: bool,
     #[arg(skip)]
     is_template: bool,
     #[arg(skip)]
-    is_rotation: bool,
+    is_compared: bool,
 }
 
 impl ValueOptions {
@@ -52,9 +50,9 @@ impl ValueOptions {
         Self { is_template: true, ..self }
     }
 
-    /// The same options for a value that replaces another, with which the manager compares its end.
-    pub fn for_rotation(self) -> Self {
-        Self { is_rotation: true, ..self }
+    /// The same options for a value whose end the manager compares with that of a stored one.
+    pub fn for_existing(self) -> Self {
+        Self { is_compared: true, ..self }
     }
 
     /// Reads the value of the secret `name` from `source`, a file or `-`.
@@ -69,9 +67,6 @@ impl ValueOptions {
     ) -> Result<SecretBytes, Failure> {
         // The messages below repeat the name, and an invalid one may be the value.
         name.parse::<SecretName>().map_err(Failure::new)?;
-        if self.generate {
-            return generate();
-        }
         if source.as_os_str() == "-" && io::stdin().is_terminal() {
             let prompt =
                 format!("Type or paste the value of {name} (it is not shown), then Ctrl-D: ");
@@ -88,7 +83,7 @@ impl ValueOptions {
                  CR as part of each value; save it with LF line endings unless the program \
                  expects CRLF"
             ));
-        } else if self.is_rotation {
+        } else if self.is_compared {
             return self.reject_empty(name, value);
         } else if !self.is_template && has_stray_newline(value.as_slice()) && is_pipe(source) {
             console.warn(&format!(
@@ -145,17 +140,39 @@ impl ValueOptions {
     }
 }
 
-/// A random value with 190 bits, which needs no quotes in a URL, a shell or SQL.
-pub fn generate() -> Result<SecretBytes, Failure> {
-    let mut value = SecretBytes::zeroed(GENERATED_BYTES).map_err(Failure::new)?;
-    for byte in value.as_mut_slice() {
-        while !byte.is_ascii_alphanumeric() {
-            getrandom::fill(std::slice::from_mut(byte)).map_err(|error| {
-                Failure::new(format!("cannot get random bytes from the kernel: {error}"))
-            })?;
+/// A random value. Without a form, it has 190 bits, and needs no quotes in a URL, a shell or SQL.
+pub fn generate(form: Option<ValueForm>) -> Result<SecretBytes, Failure> {
+    let length = form.map_or(GENERATED_LETTERS, ValueForm::length);
+    let mut value = SecretBytes::zeroed(length).map_err(Failure::new)?;
+    match form {
+        None => fill_with(&mut value, u8::is_ascii_alphanumeric)?,
+        Some(ValueForm { encoding: ValueEncoding::Hex, .. }) => {
+            fill_with(&mut value, |byte| matches!(byte, b'0'..=b'9' | b'a'..=b'f'))?;
+        }
+        Some(ValueForm { encoding: ValueEncoding::Base64, bytes }) => {
+            let mut random = SecretBytes::zeroed(bytes).map_err(Failure::new)?;
+            fill(random.as_mut_slice())?;
+            BASE64_STANDARD
+                .encode_slice(random.as_slice(), value.as_mut_slice())
+                .map_err(Failure::new)?;
         }
     }
     Ok(value)
+}
+
+/// Fills a zeroed value so that each allowed byte is equally likely.
+fn fill_with(value: &mut SecretBytes, is_allowed: fn(&u8) -> bool) -> Result<(), Failure> {
+    for byte in value.as_mut_slice() {
+        while !is_allowed(byte) {
+            fill(std::slice::from_mut(byte))?;
+        }
+    }
+    Ok(())
+}
+
+fn fill(bytes: &mut [u8]) -> Result<(), Failure> {
+    getrandom::fill(bytes)
+        .map_err(|error| Failure::new(format!("cannot get random bytes from the kernel: {error}")))
 }
 
 /// Reads a value, which may be empty.

@@ -3,6 +3,7 @@
 use std::path::Path;
 
 use keyhole_domain::{decode_text, strip_bom};
+use keyhole_wire::file::{MAX_CREDENTIAL_BYTES, read_file};
 use keyhole_wire::pem::PemError;
 use rustls::RootCertStore;
 use rustls::pki_types::CertificateDer;
@@ -56,7 +57,8 @@ impl Roots {
 
     pub fn from_file(path: &Path) -> Result<Self, BoxError> {
         let name = path.display();
-        let text = std::fs::read(path).map_err(|error| format!("cannot read {name}: {error}"))?;
+        let text = read_file(path, MAX_CREDENTIAL_BYTES)
+            .map_err(|error| format!("cannot read {name}: {error}"))?;
         let mut roots = RootCertStore::empty();
         match roots
             .add_parsable_certificates(CertificateDer::pem_slice_iter(strip_bom(&text)).flatten())

@@ -37,6 +37,15 @@ pub(super) fn take<'a>(rest: &mut &'a [u8]) -> Result<Option<Vec<&'a [u8]>>, &'s
     Ok(pieces)
 }
 
+/// Whether a value begins like `'it'\''s'`. Scripts write that, it has only one meaning, and Compose
+/// refuses it. `rest` begins after the `=`.
+pub(super) fn has_spliced_apostrophe(mut rest: &[u8]) -> bool {
+    take_while(&mut rest, is_blank);
+    let Some(mut quoted) = rest.strip_prefix(b"'") else { return false };
+    take_while(&mut quoted, |byte| byte != b'\'');
+    quoted.starts_with(br"'\''")
+}
+
 /// Returns the parts of a word without their quotes. A part in double quotes can only begin the
 /// word or follow another quoted part, because JSON has double quotes too.
 fn take_word<'a>(rest: &mut &'a [u8]) -> Result<Vec<&'a [u8]>, &'static str> {

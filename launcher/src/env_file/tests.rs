@@ -1,6 +1,6 @@
-//! Tests the three dialects against each other, and against what the template function `sh` writes.
+//! Tests the dialects against each other, and against what the template function `sh` writes.
 
-use super::EnvDialect::{Import, Literal, Run};
+use super::EnvDialect::{Import, Literal, Rendered, Written};
 use super::*;
 
 fn values(text: &str, dialect: EnvDialect) -> Vec<String> {
@@ -42,7 +42,7 @@ fn both_commands_read_ordinary_lines_alike() {
     ] {
         let text = format!("# it's\n\nexport FIRST = 1\n a.b-c={raw}\nLAST='x y'");
         let expected = ["3 FIRST=1", &format!("4 a.b-c={value}"), "5 LAST=x y"];
-        for dialect in [Run, Import] {
+        for dialect in [Written, Rendered, Import] {
             assert_eq!(values(&text, dialect), expected, "{dialect:?}");
             let saved_on_windows = format!("\u{feff}{}\r\n", text.replace('\n', "\r\n"));
             assert_eq!(values(&saved_on_windows, dialect), expected, "{dialect:?}");
@@ -54,7 +54,7 @@ fn both_commands_read_ordinary_lines_alike() {
 fn only_an_import_changes_line_endings_in_quotes() {
     let text = "A='1\r\n2'\r\nB=\"3\r\n4\"\r\n";
     assert_eq!(values(text, Import), ["1 A=1\n2", "3 B=3\n4"]);
-    assert_eq!(values(text, Run), ["1 A=1\r\n2", "3 B=3\r\n4"]);
+    assert_eq!(values(text, Rendered), ["1 A=1\r\n2", "3 B=3\r\n4"]);
 }
 
 /// All sequences of up to four of these pieces.
@@ -74,7 +74,7 @@ fn run_reads_what_sh_writes_and_no_value_can_add_a_variable() {
         let quoted = format!("'{}'", value.replace('\'', r"'\''"));
         for (before, after) in [("", ""), ("", ":'b'"), ("db://app:", ""), ("app:", "@host")] {
             let text = format!("V={before}{quoted}{after}\nW='w' # it's\n");
-            match parse(text.as_bytes(), Run) {
+            match parse(text.as_bytes(), Rendered) {
                 Ok(variables) => {
                     let expected = format!("{before}{value}{}", after.replace('\'', ""));
                     let values = Vec::from_iter(variables.iter().map(EnvVariable::value));
@@ -90,11 +90,29 @@ fn run_reads_what_sh_writes_and_no_value_can_add_a_variable() {
 }
 
 #[test]
-fn run_joins_quoted_parts() {
+fn a_written_file_keeps_the_apostrophes_inside_a_value() {
+    for value in
+        ["p'w'd", "['a.example','b.example']", "default-src 'self' 'none'", "db://app:'pw'@db"]
+    {
+        assert_eq!(values(&format!("A={value}\n"), Written), [format!("1 A={value}")]);
+    }
+    assert_eq!(values("A=it's\nB=Bob's", Written), ["1 A=it's", "2 B=Bob's"]);
+    assert_eq!(values(r"A='it'\''s'", Written), ["1 A=it's"]);
+    for line in ["A='hun'ter", "A=\"hun\"'ter'", "A=$hun", r"A='hun\' # it's"] {
+        let error = error(line, Written);
+        assert!(error.starts_with("line 1: ") && !error.contains("template"), "{error}");
+    }
+}
+
+#[test]
+fn a_rendered_file_has_its_quoted_parts_joined() {
     let text = "A='it'\\''s\n$x'\"y z\"\nB=\"a b\"c\nC=it\\'s\nD=x'-----A\nQQ=\n-----'\nA=last";
-    assert_eq!(values(text, Run), ["8 A=last", "3 B=a bc", "4 C=it's", "5 D=x-----A\nQQ=\n-----"]);
-    assert_eq!(values("A=x:'pw'\"?a&b\"", Run), ["1 A=x:pw?a&b"]);
-    assert_eq!(parse(b"# \xe4\nA=\xe4", Run).unwrap()[0].value(), b"\xe4");
+    assert_eq!(
+        values(text, Rendered),
+        ["8 A=last", "3 B=a bc", "4 C=it's", "5 D=x-----A\nQQ=\n-----"]
+    );
+    assert_eq!(values("A=x:'pw'\"?a&b\"", Rendered), ["1 A=x:pw?a&b"]);
+    assert_eq!(parse(b"# \xe4\nA=\xe4", Rendered).unwrap()[0].value(), b"\xe4");
 }
 
 #[test]
@@ -114,7 +132,7 @@ fn run_refuses_an_ambiguous_line_with_its_number() {
         "# x\rB=1",
         "B=1\rC=2",
     ] {
-        let error = error(format!("A='1\n2'\n{line}\n"), Run);
+        let error = error(format!("A='1\n2'\n{line}\n"), Rendered);
         assert!(error.starts_with("line 3: ") && !error.contains("--literal"), "{line}: {error}");
     }
 }
@@ -129,7 +147,7 @@ fn literal_keeps_disputed_syntax_as_written() {
         ("=", "=", true),
         ("hun#ter", "hun#ter", false),
         ("`hun`", "`hun`", false),
-        ("`hun #ter`", "`hun", false),
+        ("`hun #ter`", "`hun #ter`", false),
         ("hun\u{a0}", "hun\u{a0}", false),
         (r#""hun\"ter""#, r#"hun\"ter"#, false),
         (r#""hun\\n""#, r"hun\\n", false),
@@ -143,7 +161,14 @@ fn literal_keeps_disputed_syntax_as_written() {
         }
         assert_eq!(values(&text, Literal)[1], format!("2 B={literal}"));
     }
-    assert_eq!(values("A= # set me\nB=\"1\\n2\"", Literal), ["1 A=", "2 B=1\n2"]);
+}
+
+#[test]
+fn literal_keeps_comments_and_escapes_and_warns_of_them() {
+    let text = "A=open #sesame\nB=\"ab\\ncd\" # note\nC= #pw \r\n";
+    assert_eq!(values(text, Literal), ["1 A=open #sesame", r"2 B=ab\ncd", "3 C=#pw"]);
+    let variables = parse(text.as_bytes(), Literal).unwrap();
+    assert!(variables.iter().all(|variable| variable.caveat.is_some()));
 }
 
 #[test]
@@ -164,7 +189,7 @@ fn a_reference_needs_an_earlier_line_and_has_a_limit() {
     let doubling = (0..64).map(|n| format!("A{}=${{A{n}}}${{A{n}}}\n", n + 1));
     let bomb = format!("A0=x\n{}", doubling.collect::<String>());
     assert!(error(&bomb, Import).contains("more than 4 MiB"));
-    assert!(error(&bomb, Run).contains("128 KiB"));
+    assert!(error(&bomb, Rendered).contains("128 KiB"));
 }
 
 #[test]
@@ -185,7 +210,7 @@ fn an_import_refuses_a_broken_file_with_its_line() {
 fn a_run_refuses_utf16() {
     for text in ["A=hunter2", "# comment\r\nA=hunter2\r\n", "\u{feff}A=hunter2\n"] {
         for encode in [u16::to_le_bytes, u16::to_be_bytes] {
-            let error = error(Vec::from_iter(text.encode_utf16().flat_map(encode)), Run);
+            let error = error(Vec::from_iter(text.encode_utf16().flat_map(encode)), Rendered);
             assert!(error.contains("UTF-8"), "{text:?}: {error}");
         }
     }

@@ -6,10 +6,14 @@ use super::{is_blank, is_blank_or_comment, take_line, take_while};
 const ESCAPE_LETTERS: &[u8] = b"nrtabfv\"\\";
 const ESCAPED_BYTES: &[u8] = b"\n\r\t\x07\x08\x0c\x0b\"\\";
 const DOLLAR_EXPRESSION: &str = "a $ expression other than ${NAME}";
+/// The one caveat with which Keyhole's value is not that of Compose.
+pub(crate) const UNPORTABLE_COMMENT: &str = "a comment after a tab or without a value";
 
 /// A value's source text, without quotes and comment.
 pub(super) struct RawValue<'a> {
-    pub(super) text: &'a [u8],
+    text: &'a [u8],
+    /// As `text`, but a value without quotes keeps what looks like a comment.
+    pub(super) as_written: &'a [u8],
     quote: Option<u8>,
     /// Compose sees a comment only after a value and a space.
     has_unportable_comment: bool,
@@ -44,7 +48,8 @@ impl<'a> RawValue<'a> {
                 "text follows the closing quote {symbol}; put the value in the other kind of quotes"
             ));
         }
-        Ok(Self { text: &quoted[..end], quote: Some(*quote), has_unportable_comment: false })
+        let text = &quoted[..end];
+        Ok(Self { text, as_written: text, quote: Some(*quote), has_unportable_comment: false })
     }
 
     fn unquoted(line: &'a [u8]) -> Self {
@@ -52,7 +57,7 @@ impl<'a> RawValue<'a> {
         let text = line[..comment.unwrap_or(line.len())].trim_ascii();
         let has_unportable_comment =
             comment.is_some_and(|blank| text.is_empty() || line[blank] == b'\t');
-        Self { text, quote: None, has_unportable_comment }
+        Self { text, as_written: line.trim_ascii(), quote: None, has_unportable_comment }
     }
 
     /// Without quotes, parsers also trim spaces that are not ASCII.
@@ -116,15 +121,36 @@ impl<'a> RawValue<'a> {
                 r"a backslash escape other than \n"
             }
             Some(_) => return None,
+            None if self.has_unportable_comment => UNPORTABLE_COMMENT,
             None if text.contains(&b'#') => "a # without quotes",
             // npm's dotenv takes it for a quote, which may end inside what is a comment here.
             None if text.starts_with(b"`") => "a backtick at its beginning",
             None if str::from_utf8(text).is_ok_and(|text| text != text.trim()) => {
                 "an invisible space at its beginning or end"
             }
-            None if self.has_unportable_comment => "a comment after a tab or without a value",
             None => return None,
         })
+    }
+
+    /// Why some parser does not get [`Self::as_written`].
+    pub(super) fn literal_caveat(&self) -> Option<&'static str> {
+        if self.as_written != self.text {
+            return Some("what looks like a comment");
+        }
+        let first_special = |pieces: Vec<Piece<'_>>| {
+            pieces.iter().find_map(|piece| match piece {
+                Piece::Text(_) => None,
+                Piece::Escaped(_) => Some("a backslash escape"),
+                Piece::Reference(_) => Some("a reference"),
+            })
+        };
+        self.pieces().map_or_else(Some, first_special).or_else(|| self.caveat())
+    }
+
+    /// Compose takes the closing quote of `'a\'` for a part of the value, and reads on to the next one.
+    pub(super) fn ends_with_escaped_quote(&self) -> bool {
+        let backslashes = self.text.iter().rev().take_while(|byte| **byte == b'\\').count();
+        self.quote == Some(b'\'') && backslashes % 2 == 1
     }
 
     pub(super) fn is_base64_padding(&self) -> bool {

@@ -18,7 +18,7 @@ use super::value::SecretVersionRef;
 pub enum Entry {
     /// A command, which every manager logs.
     Change(Event),
-    /// A request that only the receiving manager logs: a login, the start of a backup, a confirmed value, or
+    /// A request that only the receiving manager logs: a login, the start of a backup, a compared value, or
     /// a denied request.
     Request(Event),
     /// A read, which only the node's manager logs.
@@ -43,6 +43,9 @@ pub struct Read {
     pub version: u64,
     pub program: String,
     pub outcome: String,
+    /// The user who has started the task with `keyhole run`.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub login_uid: Option<u32>,
     /// If `program` stands for several programs, the running total of their opens. Otherwise 0.
     #[serde(default, skip_serializing_if = "is_zero")]
     pub count: u64,
@@ -110,6 +113,7 @@ struct OtherLine {
     backup: Option<EventLine>,
     login: Option<EventLine>,
     same_values: Option<EventLine>,
+    other_values: Option<EventLine>,
     refused: Option<EventLine>,
     file: Option<Timestamped>,
     snapshot: Option<Timestamped>,
@@ -258,8 +262,9 @@ impl EventLine {
         let values = self.values.take().unwrap_or_else(|| {
             self.objects.iter().filter_map(|text| legacy::parse_version(text)).collect()
         });
+        let secrets = values.iter().map(SecretVersionRef::secret_ref).collect();
         let objects = values.into_iter().map(Object::Unchanged).collect();
-        Self { facts: Some(Facts { objects, ..Facts::default() }), ..self }.into_event()
+        Self { facts: Some(Facts { objects, secrets, ..Facts::default() }), ..self }.into_event()
     }
 }
 
@@ -293,6 +298,9 @@ impl OtherLine {
         }
         if let Some(same) = self.same_values {
             return Decoded::request(same.into_same_values());
+        }
+        if let Some(other) = self.other_values {
+            return Decoded::request(other.into_event());
         }
         if let Some(file) = self.file {
             return Decoded::new(file.at, None);

@@ -4,6 +4,7 @@
 //! in a field that is meant for it, or in text that [`scope`](super::scope) removes.
 
 use std::borrow::Cow;
+use std::collections::BTreeSet;
 
 use keyhole_state::Actor;
 use serde::{Deserialize, Serialize};
@@ -198,6 +199,11 @@ pub enum ChangeKind {
         name: String,
         value: String,
     },
+    /// From cluster level 7 on. Before, it is a label.
+    OnRotate {
+        before: Option<String>,
+        after: Option<String>,
+    },
     CanaryTask {
         task: String,
     },
@@ -318,8 +324,30 @@ impl Event {
         self.action == "service.apply"
     }
 
+    /// Whether this is `secret compare`, or a dry run that has compared values.
+    pub(super) fn is_comparison(&self) -> bool {
+        self.action == "secret.compare" && self.succeeded()
+    }
+
     pub(super) fn succeeded(&self) -> bool {
         self.facts.refusal.is_none()
+    }
+
+    /// The services and the secrets that they have gained. Other options do not make a grant new.
+    pub(super) fn new_grants(&self) -> BTreeSet<(&str, &SecretRef)> {
+        let (mut granted, mut revoked) = (BTreeSet::new(), BTreeSet::new());
+        for Change { service, what } in &self.facts.changes {
+            match (service, what) {
+                (Some(service), ChangeKind::Granted(grant)) if self.succeeded() => {
+                    granted.insert((service.as_str(), &grant.secret));
+                }
+                (Some(service), ChangeKind::Revoked(grant)) => {
+                    revoked.insert((service.as_str(), &grant.secret));
+                }
+                _ => {}
+            }
+        }
+        &granted - &revoked
     }
 
     pub(super) fn values_mut(&mut self) -> impl Iterator<Item = &mut SecretVersionRef> {
@@ -349,6 +377,19 @@ impl EventActor {
 }
 
 impl Facts {
+    /// The facts of a request that has named these secrets, and changed nothing.
+    pub fn about(secrets: Vec<SecretRef>) -> Self {
+        let objects = secrets.iter().cloned().map(Object::Secret).collect();
+        Self { objects, secrets, ..Self::default() }
+    }
+
+    /// The same facts, of a request that the caller was not allowed to make.
+    pub fn denied(self) -> Self {
+        let refusal =
+            Refusal { kind: RefusalKind::PermissionDenied, users: Vec::new(), text: None };
+        Self { refusal: Some(refusal), ..self }
+    }
+
     /// The services among the objects. A task stands for its service.
     pub(super) fn services(&self) -> impl Iterator<Item = &ServiceRef> {
         self.objects.iter().filter_map(Object::service)

@@ -28,8 +28,8 @@ pub use event::{
 pub use gap::{Gap, Gaps, Missing};
 pub use query::{
     AccessKind, AccessRow, Cause, ChangeRow, DeliverySnapshot, ExposedRow, Exposure, Log,
-    MAX_CHANGES, Query, QueryFilter, QueryResult, ReadRow, SecretNames, TOO_MANY_CHANGES,
-    current_access, end_of_day, is_line_visible, matches_node, parse_uid, start_of_day,
+    MAX_CHANGES, NEW_GRANT, Query, QueryFilter, QueryResult, ReadRow, SecretNames,
+    TOO_MANY_CHANGES, current_access, end_of_day, is_line_visible, matches_node, start_of_day,
 };
 pub use record::{EventDraft, service_changes};
 pub use undo::{GrantChange, TaskCount, Undo};

@@ -15,12 +15,12 @@ use std::io;
 use std::ops::ControlFlow;
 
 use keyhole_domain::SHORT_ID_LEN;
-use keyhole_state::{LookupIntent, Scope, State};
+use keyhole_state::{LookupIntent, Scope, State, parse_uid};
 
 pub use access::{AccessKind, AccessRow, current_access};
 pub use changes::{ChangeRow, MAX_CHANGES, TOO_MANY_CHANGES};
 pub use exposed::{ExposedRow, Exposure};
-pub use reads::{ReadRow, SecretNames, end_of_day, start_of_day};
+pub use reads::{NEW_GRANT, ReadRow, SecretNames, end_of_day, start_of_day};
 pub use walk::{Cause, DeliverySnapshot};
 
 use self::person::Person;
@@ -76,7 +76,7 @@ pub struct QueryFilter {
     pub service: Option<String>,
     /// A node's host name, id or id prefix.
     pub node: Option<String>,
-    /// An operator, the subject of a login, a node or a uid. For reads, a service, a node or a program.
+    /// An operator, the subject of a login, a node or a uid. For reads, a service, a node, a program or a uid.
     pub actor: Option<String>,
 }
 
@@ -103,14 +103,6 @@ pub struct QueryResult<T> {
 /// Whether `text` is the node's host name, its id, or a sufficiently long id prefix.
 pub fn matches_node(text: &str, id: &str, hostname: &str) -> bool {
     text == hostname || (text.len() >= SHORT_ID_LEN && id.starts_with(text))
-}
-
-/// Parses `root`, `1000` and `uid 1000`.
-pub fn parse_uid(text: &str) -> Option<u32> {
-    match text {
-        "root" => Some(0),
-        _ => text.trim_start_matches("uid").trim_start_matches([' ', ':']).parse().ok(),
-    }
 }
 
 impl QueryFilter {

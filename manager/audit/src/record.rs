@@ -145,7 +145,7 @@ impl EventDraft {
             rollout.change.secrets.iter().filter_map(|changed| state.secrets().get(&changed.id))
         {
             let version = match service.fallback_version(secret.id) {
-                Some(older) if rollout.change.is_fallback => older,
+                Some(older) if rollout.change.gives_older_versions() => older,
                 _ => secret.current,
             };
             let value = SecretVersionRef::plain(secret.id, &secret.name, version);
@@ -211,7 +211,7 @@ impl SecretRef {
         Self::lookup(state, id).unwrap_or_else(|| Self::named(id, &id))
     }
 
-    fn named(id: SecretId, name: &impl ToString) -> Self {
+    pub fn named(id: SecretId, name: &impl ToString) -> Self {
         Self { id: id.to_string(), name: name.to_string(), field_of: None }
     }
 }
@@ -253,6 +253,9 @@ fn describe_decision(state: &State, update: &FallbackUpdate) -> String {
         // Nothing has happened to this replica. It is only the one that was chosen.
         (FallbackDecision::Attempt, FindingKind::Monitored, Some(reason)) => {
             format!("in {}, because {reason}", replica.name)
+        }
+        (FallbackDecision::AttemptInterrupted, ..) => {
+            format!("because {} was stopped or replaced during its attempt", replica.name)
         }
         _ => format!("because {}", state.describe_cause(&update.evidence)),
     }

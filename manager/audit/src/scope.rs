@@ -94,6 +94,7 @@ impl Change {
             | ChangeKind::LabelSet { .. }
             | ChangeKind::LabelRemoved { .. }
             | ChangeKind::Setting { .. }
+            | ChangeKind::OnRotate { .. }
             | ChangeKind::CanaryTask { .. }
             | ChangeKind::Synced { .. }
             | ChangeKind::OriginRemoved

@@ -1,12 +1,19 @@
 //! Compares a service file with the cluster. Differences are described as in the audit log.
 
-use keyhole_domain::{FailureAction, SERVICE_FILE_LABEL, ServiceId, ServiceName, shell_quote};
+use std::collections::BTreeSet;
+
+use keyhole_domain::{
+    FailureAction, SERVICE_FILE_LABEL, SecretName, ServiceId, ServiceName, shell_quote,
+};
 use keyhole_state::plan::placement::{keep_machines, place_new};
-use keyhole_state::plan::service_spec::ServiceArgs;
+use keyhole_state::plan::service_spec::{GrantArgs, ServiceArgs};
 use keyhole_state::plan::service_warnings::constraint_warnings;
 use keyhole_state::{LookupIntent, ScopedState, Service, ServiceChange, ServiceRequest};
 
 use crate::{ChangeKind, service_changes};
+
+/// An error lists this many missing secrets, and counts the others.
+const MAX_LISTED: usize = 200;
 
 #[derive(Debug, Clone, Default)]
 pub struct ServiceFile<'a> {
@@ -61,6 +68,7 @@ impl ServiceFile<'_> {
         scoped: ScopedState<'_>,
         mut new_id: impl FnMut() -> Result<ServiceId, String>,
     ) -> Result<FilePlan, FileError> {
+        self.check_secrets(scoped)?;
         let mut plan = FilePlan::default();
         for (index, args) in (0..).zip(&self.services) {
             let (change, diff) = self.plan_service(scoped, index, args.clone(), &mut new_id)?;
@@ -77,6 +85,33 @@ impl ServiceFile<'_> {
             }
         }
         Ok(plan)
+    }
+
+    /// Reports all missing secrets, at the place of the first. An invalid name is left to its own error.
+    fn check_secrets(&self, scoped: ScopedState<'_>) -> Result<(), FileError> {
+        let mut first = None;
+        let mut missing = BTreeSet::new();
+        for (service, args) in (0..).zip(&self.services) {
+            for (grant, GrantArgs { source, .. }) in (0..).zip(&args.grants) {
+                if scoped.find_secret(source, LookupIntent::Grant).is_err()
+                    && source.parse::<SecretName>().is_ok()
+                {
+                    first.get_or_insert((service, grant, *source));
+                    missing.insert(*source);
+                }
+            }
+        }
+        let Some((service, grant, name)) = first else { return Ok(()) };
+        missing.remove(name);
+        let mut message = format!("secret {name} not found");
+        if !missing.is_empty() {
+            let listed = Vec::from_iter(missing.iter().take(MAX_LISTED).copied()).join(", ");
+            message += &format!("; also missing: {listed}");
+        }
+        if missing.len() > MAX_LISTED {
+            message += &format!(" and {} more", missing.len() - MAX_LISTED);
+        }
+        Err(FileError { service, grant: Some(grant), message })
     }
 
     fn is_orphan(&self, service: &Service) -> bool {
@@ -217,7 +252,6 @@ fn plan_removal(service: &Service) -> (ServiceChange, ServiceDiff) {
 mod tests {
     use std::sync::LazyLock;
 
-    use keyhole_state::plan::service_spec::GrantArgs;
     use keyhole_state::{Command, Scope, State};
 
     use super::DiffKind::{Created, Removed, Unchanged, Updated};
@@ -327,5 +361,30 @@ mod tests {
         shop.services[1].grants[0].source = "no_such";
         let error = apply_file(&mut state, &shop).unwrap_err();
         assert_eq!((error.service, error.grant), (1, Some(0)));
+    }
+
+    #[test]
+    fn all_missing_secrets_are_reported_at_once() {
+        let (mut state, _) = state_with_secret();
+        let mut shop = file("shop", &["a", "b", "c", "d", "e"]);
+        for (service, source) in shop.services.iter_mut().zip(["z", "y", "z", "pw=1", "x"]) {
+            service.grants[0].source = source;
+        }
+        let error = apply_file(&mut state, &shop).unwrap_err();
+        assert_eq!(error.message, "secret z not found; also missing: x, y");
+    }
+
+    #[test]
+    fn a_difference_shows_the_old_and_the_new_action() {
+        let (mut state, _) = state_with_secret();
+        let mut shop = file("shop", &["web"]);
+        apply_file(&mut state, &shop).unwrap();
+        for (action, expected) in [("reload", "none → reload"), ("restart", "reload → restart")]
+        {
+            shop.services[0].labels.insert(OnRotate::LABEL.to_owned(), action.to_owned());
+            let plan = shop.plan(state.scoped_to(&Scope::ALL), || Err(String::new())).unwrap();
+            assert_eq!(plan.diffs[0].differences, [format!("on-rotate: {expected}")]);
+            apply_file(&mut state, &shop).unwrap();
+        }
     }
 }

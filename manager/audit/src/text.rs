@@ -25,6 +25,13 @@ impl Event {
 
     /// The objects, the changes and the refusal in one line.
     pub(super) fn summary(&self) -> String {
+        if self.is_comparison() {
+            let outcomes = self.facts.objects.iter().map(|object| match object {
+                Object::Unchanged(value) => format!("{} v{} matches", value.secret, value.version),
+                other => format!("{other} differs"),
+            });
+            return joined(outcomes, ", ");
+        }
         let objects = joined(&self.facts.objects, ", ");
         let mut details = self.details();
         if let Some(refusal) = &self.facts.refusal {
@@ -105,6 +112,11 @@ impl Display for ChangeKind {
             Self::LabelSet { key } => write!(f, "set label {key}"),
             Self::LabelRemoved { key } => write!(f, "removed label {key}"),
             Self::Setting { name, value } => write!(f, "{name} {value}"),
+            Self::OnRotate { before, after } => {
+                let [before, after] =
+                    [before, after].map(|action| action.as_deref().unwrap_or("none"));
+                write!(f, "on-rotate: {before} → {after}")
+            }
             Self::CanaryTask { task } => write!(f, "in task {task}"),
             Self::CanaryEnded(value) => {
                 write!(f, "ended the canary of {} v{}", value.secret, value.version)

@@ -22,7 +22,7 @@ pub fn idle_project_warnings(viewer: ScopedState<'_>, secret: SecretId) -> BTree
         .secret_and_results(secret)
         .flat_map(|carrier| state.users_of(carrier.id))
         .filter(|service| is_in_project(service) && viewer.service(service.id).is_some())
-        .filter(|service| state.tasks_of_service(service.id).running().next().is_none())
+        .filter(|service| !state.has_replicas(service))
         .map(|service| format!("{}: {NO_CONTAINER}", service.name))
         .collect()
 }

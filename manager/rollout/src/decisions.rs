@@ -9,7 +9,7 @@
 //! | `phase` | How does the latest change stand? |
 //! | `attempt` | Does one replica of a service that has fallen back try the current versions? Do they work? |
 //! | `fallback` | Does the service go back to its last working versions? |
-//! | `reload` | When is a failed reload repeated? |
+//! | `repeat` | When is a failed start or reload repeated? |
 //! | `canary` | Has a canary version passed? |
 
 mod attempt;
@@ -20,16 +20,18 @@ mod obstacles;
 mod pause;
 mod phase;
 mod queue;
-pub(crate) mod reload;
+pub(crate) mod repeat;
 
-use keyhole_state::{FallbackDecision, Finding, RolloutProgress};
+use keyhole_state::{FallbackDecision, FallbackUpdate, Finding, RolloutProgress};
 
-pub(crate) use self::attempt::time_to_next as time_to_next_attempt;
+pub(crate) use self::attempt::{
+    FIRST_FAILURE_DELAY, awaits_replicas, time_to_next as time_to_next_attempt,
+};
 pub(crate) use self::fallback::can_fall_back;
 pub(crate) use self::obstacles::outage;
 pub use self::phase::Phase;
 pub(crate) use self::phase::refused_notification;
-use crate::facts::{Facts, StepFacts, WATCH_PERIOD};
+use crate::facts::{Facts, ReplicaFacts, StepFacts, WATCH_PERIOD};
 use crate::status::Status;
 
 /// The result of [`assess`](crate::assess).
@@ -38,8 +40,8 @@ pub struct Assessment {
     /// What the leader has to record. Restarts are ordered only after that.
     pub progress: RolloutProgress,
     pub phase: Phase,
-    /// What the leader has to do about a fallback, and the evidence for that.
-    pub fallback: Option<(FallbackDecision, Finding)>,
+    /// What the leader has to record instead, if something is to be done about a fallback.
+    pub fallback: Option<Box<FallbackUpdate>>,
     /// Whether the rollout can be forgotten.
     pub is_finished: bool,
     /// How many replicas have been healthy with the change for the monitor period.
@@ -49,7 +51,7 @@ pub struct Assessment {
 }
 
 pub(crate) fn decide(facts: &Facts<'_>) -> Assessment {
-    let mut progress = facts.history.clone();
+    let mut progress = facts.progress.clone();
     if facts.rollout.is_idle() {
         return Assessment {
             progress,
@@ -72,12 +74,31 @@ pub(crate) fn decide(facts: &Facts<'_>) -> Assessment {
         progress.judged_until = facts.now;
     }
     Assessment {
-        fallback,
+        fallback: fallback.map(|decided| fallback_update(facts, &progress, decided).into()),
         is_finished: is_settled && !progress.is_dormant,
         healthy: facts.replicas.all.iter().filter(|replica| replica.has_passed).count(),
         pending: facts.replicas.pending().count(),
         progress,
         phase,
+    }
+}
+
+fn fallback_update(
+    facts: &Facts<'_>,
+    progress: &RolloutProgress,
+    (decision, evidence): (FallbackDecision, Finding),
+) -> FallbackUpdate {
+    let mut good_start = None;
+    if decision == FallbackDecision::Attempt && facts.state.stores_rollout_history() {
+        good_start = facts.replicas.in_slot(&evidence.replica).and_then(ReplicaFacts::start_time);
+    }
+    FallbackUpdate {
+        service: facts.service.id,
+        expected: facts.rollout.index,
+        progress: progress.clone(),
+        decision,
+        evidence,
+        good_start_millis: good_start.and_then(|time| time.as_millis().try_into().ok()),
     }
 }
 
@@ -93,6 +114,9 @@ fn advance(facts: &Facts<'_>, progress: &mut RolloutProgress) -> (Phase, Vec<Ste
     // During a pause, these steps only keep their place: no order is carried out.
     queue::order_requeued(facts, &mut batch);
     if progress.pause.is_none() && queue::order_next(facts, &mut batch) {
+        progress.active_at = facts.now;
+    }
+    if repeat::order_starts(facts, &mut batch) {
         progress.active_at = facts.now;
     }
     progress.steps = batch.steps.iter().map(|entry| entry.step.clone()).collect();

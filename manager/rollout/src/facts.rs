@@ -8,7 +8,7 @@
 //! | `replica` | Does a running replica have the change? Is it down? Has it passed, or proven the change? |
 //! | `faults` | Which exits and failing checks count against a change, and which of them are fatal? |
 //! | `slot`, `successor` | What runs in a replica's place now? Must anything run there? |
-//! | `failure`, `history` | What has a change broken, and has that recovered? What must the next poll know? |
+//! | `failure`, `progress` | What has a change broken, and has that recovered? What must the next poll know? |
 //! | `step`, `revival` | How far has each step come? Which crashed replicas does Keyhole start? |
 //! | `restart_loop` | Does a platform keep starting a replica that no change has broken? |
 //! | `fallback`, `attempt`, `canary` | How do a fallback's older versions fare, the current ones, or a canary version? |
@@ -19,9 +19,9 @@ mod canary;
 mod failure;
 mod fallback;
 mod faults;
-mod history;
 mod order;
 mod poll;
+mod progress;
 mod replica;
 mod restart_loop;
 mod revival;
@@ -34,9 +34,11 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
 use keyhole_domain::{NodeId, Timestamp};
-use keyhole_state::{Finding, OwnerRef, ReplicaRef, Rollout, RolloutProgress, Service, State};
+use keyhole_state::{
+    Finding, OwnerRef, ReplicaRef, Rollout, RolloutHistory, RolloutProgress, Service, State,
+};
 
-pub(crate) use self::attempt::{AttemptFacts, Evidence};
+pub(crate) use self::attempt::{AttemptFacts, AttemptStage, Evidence};
 pub use self::blame::WATCH_PERIOD;
 pub(crate) use self::canary::CanaryFacts;
 pub(crate) use self::failure::RECOVERY_PERIOD;
@@ -54,8 +56,10 @@ pub(crate) struct Facts<'a> {
     pub(crate) service: &'a Service,
     /// As the previous poll has recorded it.
     pub(crate) rollout: &'a Rollout,
+    /// The kind of its latest change, its attempts, and `--force`.
+    pub(crate) history: RolloutHistory,
     /// The recorded progress, with what this poll adds about the past: the first run, and the failure.
-    pub(crate) history: RolloutProgress,
+    pub(crate) progress: RolloutProgress,
     pub(crate) now: Timestamp,
     /// The connected nodes that have not reported on the latest change.
     pub(crate) unresponsive: &'a BTreeSet<NodeId>,
@@ -74,6 +78,8 @@ pub(crate) struct Facts<'a> {
     /// The one-shot units that are still active with an old version.
     pub(crate) outdated_one_shots: Vec<&'a ReplicaRef>,
 
+    /// Whether all replicas of the recorded failure serve again.
+    pub(crate) serves_again: bool,
     /// The faults that show that the latest change does not work, oldest first.
     pub(crate) fatal_faults: Vec<Fault>,
     /// Whether each of those replicas was in a crash loop before the change, too.
@@ -103,10 +109,13 @@ impl<'a> Facts<'a> {
         let Poll { state, service, rollout, observed } = poll;
         let replicas = Replicas::gather(poll, Duration::ZERO);
         let mut faults = faults::find(poll, &replicas);
-        let history = history::update(poll, &replicas, &faults);
+        let progress = progress::update(poll, &replicas, &faults);
+        let recorded = progress.failure.as_ref();
+        let serves_again = recorded
+            .is_some_and(|failure| failure::serves_again(poll, &replicas, failure, &faults));
         faults.retain(|fault| faults::is_fatal(poll, fault));
-        let revivals = revival::orders(poll);
-        let steps = step::gather(poll, &replicas, &faults, history.steps.clone());
+        let revivals = step::gather(poll, &replicas, &faults, revival::orders(poll));
+        let steps = step::gather(poll, &replicas, &faults, progress.steps.clone());
         let fallback = state.active_fallback(service);
         Self {
             state,
@@ -116,8 +125,7 @@ impl<'a> Facts<'a> {
             unresponsive: &observed.unresponsive,
             offline: &observed.offline,
             unreported_tasks: poll.unreported_tasks(),
-            revivals: step::gather(poll, &replicas, &faults, revivals),
-            lost: slot::lost(poll, &replicas, history.failure.as_ref()),
+            lost: slot::lost(poll, &replicas, progress.failure.as_ref()),
             exited: slot::exited(poll, &replicas),
             outdated_one_shots: revival::outdated_one_shots(poll),
             were_faults_older: !faults.is_empty()
@@ -125,15 +133,18 @@ impl<'a> Facts<'a> {
             longest_crashed_run: faults::longest_crashed_run(poll),
             has_notification_passed: step::has_notification_passed(poll, &replicas),
             restart_loop: restart_loop::node(poll, &replicas),
-            fallback_failure: fallback::failure(poll, &replicas, history.judged_until),
+            fallback_failure: fallback::failure(poll, &replicas, progress.judged_until),
             have_older_versions_failed: fallback::have_older_versions_failed(poll, &replicas),
             evidence: fallback.map(|active| attempt::evidence(poll, active)).unwrap_or_default(),
-            attempt: attempt::gather(poll, &replicas, &faults, &steps),
+            attempt: attempt::gather(poll, &replicas, &faults, &steps, &revivals),
             owners: &observed.owners,
             shortage: successor::shortage(observed),
             is_without_pod_rights: observed.is_without_pod_rights,
-            history,
+            history: poll.history(),
+            serves_again,
+            progress,
             steps,
+            revivals,
             replicas,
             fatal_faults: faults,
         }

@@ -22,7 +22,7 @@ mod status;
 use keyhole_state::{Rollout, Service, State};
 
 pub use decisions::canary::CanaryRequest;
-pub use decisions::reload::reload_retry_delay;
+pub use decisions::repeat::reload_retry_delay;
 pub use decisions::{Assessment, Phase};
 use facts::{Facts, Poll};
 pub use facts::{PROGRESS_TIMEOUT, WATCH_PERIOD};

@@ -206,6 +206,11 @@ impl Replica {
         self.has_read && !self.is_outdated
     }
 
+    /// How long it has been running with the last files that it received.
+    pub(crate) fn time_with_receipt(&self) -> Duration {
+        self.observed_at.since(self.started_at.max(self.receipt.at))
+    }
+
     /// How long it has had its present health.
     pub(crate) fn health_age(&self) -> Duration {
         self.observed_at.since(self.health_since)
@@ -321,7 +326,7 @@ pub struct FailedRestart {
     pub task: TaskId,
     /// See [`ReplicaRef::run`].
     pub run: String,
-    /// The platform's error message. `None` if the unit or container was removed, or starts on
-    /// demand.
+    /// The platform's error message. `None` if the unit or container was removed, was stopped by
+    /// somebody else, or starts on demand.
     pub reason: Option<String>,
 }

@@ -17,8 +17,10 @@ use keyhole_state::{
 
 pub use self::canary::{CanaryJudge, CanaryVerdict};
 pub use self::replicas::{ReplicaState, ReplicaStatus};
+use crate::decisions::repeat::time_to_next_start;
 use crate::decisions::{
-    Assessment, Phase, decide, outage, refused_notification, time_to_next_attempt,
+    Assessment, FIRST_FAILURE_DELAY, Phase, awaits_replicas, decide, outage, refused_notification,
+    time_to_next_attempt,
 };
 use crate::facts::{Condition, Facts, Poll, ReplicaFacts};
 use crate::observation::{Observation, Replacement};
@@ -56,7 +58,7 @@ impl<'a> Report<'a> {
         let Assessment { phase, healthy, pending, progress, .. } = &self.assessment;
         let monitor = humantime::format_duration(self.facts.replicas.monitor);
         let observed = if self.unchecked().is_some() { "kept running" } else { "stayed healthy" };
-        let rest = self.remaining_tasks();
+        let rest = self.after_failure();
         Some(match phase {
             Phase::Held(mismatch) => {
                 let cause = self.viewer.describe_mismatch(mismatch);
@@ -68,13 +70,15 @@ impl<'a> Report<'a> {
             Phase::Late(obstacle) => {
                 format!("the rollout is late, because {}{rest}", self.describe(obstacle))
             }
-            Phase::Waiting(obstacle) if self.facts.rollout.change.is_fallback => {
+            Phase::Waiting(obstacle) if self.facts.rollout.change.gives_older_versions() => {
                 self.describe(obstacle)
             }
             Phase::Waiting(obstacle) if self.facts.service.spec.restarts() || *pending > 0 => {
                 format!("{healthy} updated, {pending} outdated; {}", self.describe(obstacle))
             }
-            Phase::Failed(finding) => self.describe_failure(finding),
+            Phase::Failed(finding) => {
+                format!("{}{}", self.describe_failure(finding), self.next_start())
+            }
             Phase::Waiting(finding) => self.describe(finding),
             Phase::Unanswered(node) => {
                 format!("node {} has not reported the health of its tasks", self.hostname(*node))
@@ -85,6 +89,21 @@ impl<'a> Report<'a> {
                 1 => format!("1 task has {observed} for {monitor}"),
                 _ => format!("{healthy} tasks have each {observed} for {monitor}"),
             },
+        })
+    }
+
+    /// What follows the cause of a pause.
+    fn after_failure(&self) -> String {
+        format!("{}{}", self.next_start(), self.remaining_tasks())
+    }
+
+    fn next_start(&self) -> String {
+        let steps = self.facts.steps.iter();
+        let starts = steps.filter_map(|entry| {
+            Some((time_to_next_start(&self.facts, entry)?, &entry.step.replica.name))
+        });
+        starts.min().map_or_default(|(left, name)| {
+            format!("; {name} is started again in {}", whole_seconds(left))
         })
     }
 
@@ -118,7 +137,7 @@ impl<'a> Report<'a> {
         };
         let has_only_jobs = !replicas.all.is_empty() && replicas.servers().next().is_none();
         service.spec.on_rotate().is_some()
-            && !(rollout.change.is_canary || rollout.progress.has_succeeded || has_only_jobs)
+            && !(rollout.change.is_preview() || rollout.progress.has_succeeded || has_only_jobs)
             && !replicas.all.iter().any(is_witness)
     }
 
@@ -140,20 +159,22 @@ impl<'a> Report<'a> {
 
     /// The default unless the service has fallen back.
     pub fn fallback_outlook(&self) -> FallbackOutlook {
-        if self.facts.state.active_fallback(self.facts.service).is_none() {
+        let Some(fallback) = self.facts.state.active_fallback(self.facts.service) else {
             return FallbackOutlook::default();
-        }
+        };
         let phase = &self.assessment.phase;
         let are_older_versions_failing = self.facts.fallback_failure.is_some()
             || (self.facts.have_older_versions_failed && *phase != Phase::Healthy);
-        let next_attempt = if are_older_versions_failing {
+        // In the first seconds, replicas may still die of the failed versions.
+        let is_young = self.facts.now.since(fallback.at) < FIRST_FAILURE_DELAY;
+        let next_attempt = if are_older_versions_failing && !is_young {
             Some("the older version fails too, so it tries both in turn".to_owned())
         } else if self.facts.attempt.is_some() {
             Some("one replica is trying the current version again".to_owned())
         } else if let Some(left) = time_to_next_attempt(&self.facts, phase) {
-            let left = Duration::from_secs_f64(left.as_secs_f64().ceil());
-            let left = humantime::format_duration(left);
-            Some(format!("one replica tries the current version again in {left}"))
+            Some(format!("one replica tries the current version again in {}", whole_seconds(left)))
+        } else if *phase == Phase::Healthy && awaits_replicas(&self.facts, fallback) {
+            Some("no attempt with the current version begins until two replicas serve".to_owned())
         } else if *phase == Phase::Healthy {
             Some("no attempt with the current version is planned until you retry it".to_owned())
         } else {
@@ -376,6 +397,10 @@ impl<'a> Report<'a> {
         let nodes = self.facts.state.nodes();
         nodes.get(&node).map_or_else(|| node.to_string(), |node| node.hostname.clone())
     }
+}
+
+fn whole_seconds(time: Duration) -> humantime::FormattedDuration {
+    humantime::format_duration(Duration::from_secs_f64(time.as_secs_f64().ceil()))
 }
 
 fn explain_downtime(owner: &OwnerRef, reason: &str) -> String {

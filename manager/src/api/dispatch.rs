@@ -348,7 +348,7 @@ async fn claim(
             .succeeds
             .parse()
             .ok()
-            .filter(|task| manager.view(by, |state| is_canary_task(state, *task))),
+            .filter(|task| manager.view(by, |state| has_preview(state, *task))),
     };
     let applied = manager.propose(by, command).await?;
     match applied.outcome {
@@ -380,11 +380,11 @@ fn with_advice(
     }
 }
 
-fn is_canary_task(state: &State, task: TaskId) -> bool {
-    state
-        .canary_versions()
-        .flat_map(|(_, version)| &version.canaries)
-        .any(|canary| canary.task == task)
+/// Whether a task gets versions before the others, which its successor inherits.
+fn has_preview(state: &State, task: TaskId) -> bool {
+    let mut canaries = state.canary_versions().flat_map(|(_, version)| &version.canaries);
+    canaries.any(|canary| canary.task == task)
+        || state.running_task(&task).is_some_and(|task| state.is_attempting(task))
 }
 
 /// The pod of a claim, if the claim has a token. A node has the tokens of its own pods, but it must not

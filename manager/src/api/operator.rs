@@ -11,12 +11,15 @@ mod backup;
 mod canaries;
 mod cluster;
 mod cluster_info;
+mod compare;
 mod credential_users;
 mod delivery;
 mod expiries;
 mod fields;
+mod first_versions;
 mod grant_edits;
 mod leaks;
+mod lists;
 mod locked;
 mod managers;
 mod nodes;
@@ -43,6 +46,7 @@ mod write;
 
 use std::sync::Arc;
 
+use keyhole_audit::SecretRef;
 use keyhole_proto::v1;
 use keyhole_state::ActionKind;
 use keyhole_state::plan::PlanError;
@@ -50,11 +54,14 @@ use keyhole_wire::status::truncate_status;
 use tokio_stream::wrappers::ReceiverStream;
 use tonic::{Code, Request, Response, Status};
 
-use crate::authz::{Action, Authorized, AuthorizedOperator, Caller, act};
+use crate::authz::{Action, Authorized, AuthorizedOperator, Caller, act, names_secrets};
 use crate::manager::Manager;
 use crate::status::rejected;
 
 pub(crate) use locked::{LockedApi, locked};
+
+/// What the audit log says where the caller gets "not found".
+const OUTSIDE_SCOPE: &str = "not in the operator's scope";
 
 /// The gRPC service `Operator`. One type serves both cases, because tonic's server is compiled again
 /// for each type.
@@ -121,12 +128,21 @@ fn non_empty(text: &str) -> Option<&str> {
 /// outside that scope.
 fn audit_scoped_not_found(manager: &Manager, by: &AuthorizedOperator, status: &Status) {
     if status.code() == Code::NotFound && by.scope().is_limited() {
-        manager.audit.record_refusal(by.actor(), by.action(), status.message());
+        let hidden = hidden_secrets(manager, by);
+        let reason = if hidden.is_empty() { status.message() } else { OUTSIDE_SCOPE };
+        manager.audit.record_attempt(by.actor(), by.action(), reason, hidden);
     }
 }
 
+/// The secrets that the request names, and that exist outside the caller's scope.
+fn hidden_secrets(manager: &Manager, by: &AuthorizedOperator) -> Vec<SecretRef> {
+    manager.read_scoped(by, |scoped| {
+        by.named_secrets().resolve(scoped.state, |secret| scoped.secret(secret.id).is_none())
+    })
+}
+
 macro_rules! operator_api {
-    ($($method:ident($request:ident) -> $reply:ident: $action:ident, $handler:path $(, $wrapper:path)?;)*) => {
+    ($($method:ident($request:ident $(, $annotate:ident)?) -> $reply:ident: $action:ident, $handler:path $(, $wrapper:path)?;)*) => {
         #[tonic::async_trait]
         impl v1::operator_server::Operator for OperatorApi {
             $(async fn $method(
@@ -134,6 +150,7 @@ macro_rules! operator_api {
                 request: Request<v1::$request>,
             ) -> Result<Response<v1::$reply>, Status> {
                 let manager = self.manager()?;
+                $(let request = $annotate(request);)?
                 let by = authorize::<act::$action, _>(manager, &request).await?;
                 let work = $handler(manager, &by, request.into_inner());
                 $(let work = $wrapper(manager, &by, Box::pin(work));)?
@@ -234,31 +251,32 @@ macro_rules! operator_api {
 }
 
 operator_api! {
-    create_secret(CreateSecretRequest) -> SecretChanged: CreateSecret, secrets::create;
-    rotate_secrets(RotateSecretsRequest) -> SecretsChanged: RotateSecrets, secrets::rotate;
-    apply_secrets(ApplySecretsRequest) -> SecretsApplied: ApplySecrets, apply::apply;
-    rollback_secret(RollbackSecretRequest) -> SecretChanged: RollbackSecret, rollbacks::rollback_one;
-    rollback_secrets(RollbackSecretsRequest) -> SecretsChanged: RollbackSecret, rollbacks::rollback_many;
-    update_secret(UpdateSecretRequest) -> SecretChanged: UpdateSecret, secrets::update;
-    remove_secret(RemoveSecretRequest) -> Removed: RemoveSecret, removals::remove, abandoned_canaries::with_warnings;
+    create_secret(CreateSecretRequest, names_secrets) -> SecretChanged: CreateSecret, secrets::create;
+    rotate_secrets(RotateSecretsRequest, names_secrets) -> SecretsChanged: RotateSecrets, secrets::rotate;
+    apply_secrets(ApplySecretsRequest, names_secrets) -> SecretsApplied: ApplySecrets, apply::apply;
+    compare_secret(CompareSecretRequest, names_secrets) -> SecretComparison: CompareSecret, compare::compare;
+    rollback_secret(RollbackSecretRequest, names_secrets) -> SecretChanged: RollbackSecret, rollbacks::rollback_one;
+    rollback_secrets(RollbackSecretsRequest, names_secrets) -> SecretsChanged: RollbackSecret, rollbacks::rollback_many;
+    update_secret(UpdateSecretRequest, names_secrets) -> SecretChanged: UpdateSecret, secrets::update;
+    remove_secret(RemoveSecretRequest, names_secrets) -> Removed: RemoveSecret, removals::remove, abandoned_canaries::with_warnings;
     restore_secret(RestoreSecretRequest) -> SecretChanged: RestoreSecret, removals::restore;
     list_removed_secrets(ListRequest) -> RemovedSecretList: ListSecrets, removals::list;
-    list_secrets(ListRequest) -> SecretList: ListSecrets, secrets::list;
-    inspect_secret(ObjectRequest) -> SecretInfo: InspectSecret, secrets::inspect;
-    secret_status(ObjectRequest) -> SecretDelivery: SecretStatus, secret_status::secret_status;
+    list_secrets(ListObjectsRequest) -> SecretList: ListSecrets, lists::secrets;
+    inspect_secret(ObjectRequest, names_secrets) -> SecretInfo: InspectSecret, secrets::inspect;
+    secret_status(ObjectRequest, names_secrets) -> SecretDelivery: SecretStatus, secret_status::secret_status;
     secret_statuses(SecretStatusesRequest) -> SecretDeliveryList: SecretStatus, secret_status::secret_statuses;
     rollout_status(RolloutStatusRequest) -> RolloutList: SecretStatus, rollouts::status;
-    ask_rotation(AskRotationRequest) -> RotationList: AskRotation, rotations::request_rotation;
+    ask_rotation(AskRotationRequest, names_secrets) -> RotationList: AskRotation, rotations::request_rotation;
     list_rotations(ListRequest) -> RotationList: ListRotations, rotations::list;
     rotate_at_source(RotateAtSourceRequest) -> RotateAtSourceReply: RotateAtSource, rotations::step;
     follow_store(FollowStoreRequest) -> FollowStoreReply: FollowStore, stores::sync_step;
-    apply_services(ApplyServicesRequest) -> ServicesApplied: ApplyServices, service_file::apply, abandoned_canaries::with_warnings;
-    create_service(CreateServiceRequest) -> ServiceChanged: CreateService, services::create, abandoned_canaries::with_warnings;
-    update_service(UpdateServiceRequest) -> ServiceChanged: UpdateService, services::update, abandoned_canaries::with_warnings;
+    apply_services(ApplyServicesRequest, names_secrets) -> ServicesApplied: ApplyServices, service_file::apply, abandoned_canaries::with_warnings;
+    create_service(CreateServiceRequest, names_secrets) -> ServiceChanged: CreateService, services::create, abandoned_canaries::with_warnings;
+    update_service(UpdateServiceRequest, names_secrets) -> ServiceChanged: UpdateService, services::update, abandoned_canaries::with_warnings;
     rollback_service(RollbackServiceRequest) -> ServiceChanged: RollbackService, services::rollback;
     open_window(ObjectRequest) -> ServiceChanged: OpenWindow, services::open_window;
     remove_service(RemoveServiceRequest) -> Removed: RemoveService, services::remove, abandoned_canaries::with_warnings;
-    list_services(ListRequest) -> ServiceList: ListServices, services::list;
+    list_services(ListObjectsRequest) -> ServiceList: ListServices, lists::services;
     inspect_service(ObjectRequest) -> ServiceInfo: InspectService, services::inspect;
     service_tasks(ObjectRequest) -> TaskList: ServiceTasks, tasks::list_for_service;
     search(SearchRequest) -> SearchResults: Search, search::search;

@@ -4,16 +4,15 @@
 //! Invariant: the join token has the digest of the root CA. The token is sent only over a TLS
 //! connection that was verified against this CA.
 
-use std::fs;
 use std::path::Path;
 use std::time::Duration;
 
 use keyhole_proto::v1;
 use keyhole_proto::v1::ca_client::CaClient;
+use keyhole_wire::file::{MAX_CREDENTIAL_BYTES, read_file};
 use keyhole_wire::tls::certificate::key_and_csr;
 use keyhole_wire::tls::{Identity, LiveTls, Role, connect, connect_unverified};
 use keyhole_wire::token::JoinToken;
-use zeroize::Zeroizing;
 
 use super::{JoinManager, StartError};
 use crate::ca::certificate_record::ManagerCredentials;
@@ -103,7 +102,7 @@ pub(super) async fn join_with(
 }
 
 pub(super) fn read_token(file: &Path) -> Result<JoinToken, StartError> {
-    let text = fs::read(file).map(Zeroizing::new).map_err(|e| StartError::token(file, &e))?;
+    let text = read_file(file, MAX_CREDENTIAL_BYTES).map_err(|e| StartError::token(file, &e))?;
     JoinToken::parse(&text).map_err(|e| StartError::token(file, &e))
 }
 

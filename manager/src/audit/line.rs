@@ -3,7 +3,8 @@
 use std::num::NonZero;
 
 use keyhole_audit::{
-    CHANGE_START, EventActor, Read, SecretVersionRef, format_time, parse_time, truncate_chars,
+    CHANGE_START, EventActor, Facts, Read, SecretRef, SecretVersionRef, format_time, parse_time,
+    truncate_chars,
 };
 use keyhole_domain::Timestamp;
 use keyhole_wire::chain::{ChainHead, hex, unhex};
@@ -34,6 +35,9 @@ enum Event<'a> {
         via: Option<NonZero<u64>>,
         action: &'a str,
         why: &'a str,
+        /// Only if the request has named secrets that exist.
+        #[serde(skip_serializing_if = "Option::is_none")]
+        facts: Option<Facts>,
         /// How many refusals before this one have no line of their own.
         suppressed: u64,
     },
@@ -56,6 +60,12 @@ enum Event<'a> {
         /// Each secret with the version that has the value.
         objects: Vec<String>,
         values: &'a [SecretVersionRef],
+    },
+    OtherValues {
+        at: String,
+        actor: EventActor,
+        action: &'a str,
+        facts: Facts,
     },
     Backup {
         at: String,
@@ -223,11 +233,13 @@ pub(super) fn refusal(
     via: Option<NonZero<u64>>,
     action: &str,
     reason: &str,
+    secrets: Vec<SecretRef>,
     suppressed: u64,
 ) -> String {
     let at = time(clock::now());
     let reason = &truncate_chars(reason, MAX_REASON_CHARS);
-    json(&Event::Refused { at, actor, via, action, why: reason, suppressed })
+    let facts = (!secrets.is_empty()).then(|| Facts::about(secrets).denied());
+    json(&Event::Refused { at, actor, via, action, why: reason, facts, suppressed })
 }
 
 pub(super) fn login(actor: EventActor, address: &str) -> String {
@@ -241,6 +253,11 @@ pub(super) fn unlocked(actor: EventActor, program: Option<&str>) -> String {
 pub(super) fn same_values(actor: EventActor, action: &str, values: &[SecretVersionRef]) -> String {
     let objects = values.iter().map(ToString::to_string).collect();
     json(&Event::SameValues { at: time(clock::now()), actor, action, objects, values })
+}
+
+pub(super) fn other_values(actor: EventActor, action: &str, secrets: &[SecretRef]) -> String {
+    let facts = Facts::about(secrets.to_vec());
+    json(&Event::OtherValues { at: time(clock::now()), actor, action, facts })
 }
 
 pub(super) fn backup(actor: EventActor, recipients: &[String]) -> String {

@@ -9,7 +9,7 @@ use keyhole_audit::{
 };
 use keyhole_evidence::is_any_version_active;
 use keyhole_proto::v1::{self, AuditKind};
-use keyhole_state::{Scope, State};
+use keyhole_state::{Scope, State, local_author};
 use tonic::Status;
 
 use super::gap;
@@ -175,6 +175,7 @@ fn read_row(row: ReadRow) -> v1::AuditRow {
         node: row.hostname,
         node_id: row.node,
         program: row.program,
+        actor: row.login_uid.map_or_default(|uid| local_author(uid, None)),
         outcome: row.outcome,
         count: row.count,
         ..Default::default()

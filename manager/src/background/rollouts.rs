@@ -154,15 +154,8 @@ async fn advance(
         let replica = &failure.finding.replica.name;
         tracing::warn!(service = %rollout.service, replica, "a replica has failed with a new version");
     }
-    if let Some((decision, evidence)) = fallback {
-        let update = FallbackUpdate {
-            service: rollout.service,
-            expected: rollout.index,
-            progress,
-            decision,
-            evidence,
-        };
-        return Some(PollOutcome::Decide(update.into()));
+    if let Some(update) = fallback {
+        return Some(PollOutcome::Decide(update));
     }
     if progress.pause.is_none() {
         pods.execute(manager, by, observed, &mut progress).await;

@@ -61,11 +61,21 @@ impl OpaqueValue {
     /// The tool whose ciphertext it is, unless `before` is ciphertext too.
     pub(crate) fn encrypts(&self, before: &Self) -> Option<&'static str> {
         let was_encrypted = encrypting_tool(before.0.as_slice()).is_some();
-        encrypting_tool(self.0.as_slice()).filter(|_| !was_encrypted)
+        if was_encrypted { None } else { encrypting_tool(self.0.as_slice()) }
     }
 
     pub(crate) fn empties_field_of(&self, before: &Self) -> bool {
         empties_field(before.0.as_slice(), self.0.as_slice())
+    }
+
+    /// Whether it is more than a password: binary, several lines, a URL, or a JSON object or array.
+    pub(crate) fn has_structure(&self) -> bool {
+        let Ok(text) = str::from_utf8(self.trimmed()) else { return true };
+        let is_within = |first, last| text.starts_with(first) && text.ends_with(last);
+        text.contains(char::is_control)
+            || text.contains("://")
+            || is_within('{', '}')
+            || is_within('[', ']')
     }
 
     /// Whether most programs would take both for the same password.

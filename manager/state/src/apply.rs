@@ -97,14 +97,17 @@ impl State {
         }
     }
 
-    /// Sets the author of the versions that the current command created.
+    /// Records who has made the versions of the current command, and whether through a template.
     fn record_authors(&mut self, actor: &Actor, effects: &CommandEffects) {
         for row in &effects.rows {
             let RowKey::Version(id, _) = row else { continue };
             let author = self.author(actor);
+            let is_written =
+                self.level >= min_level::WRITTEN_VERSIONS && self.template(*id).is_none();
             let newest = self.secrets.get_mut(id).and_then(|secret| secret.versions.newest_mut());
             if let Some(new) = newest.filter(|newest| newest.index == self.index) {
                 new.author = author.into();
+                new.is_written = is_written;
             }
         }
     }
@@ -185,7 +188,7 @@ impl State {
                     self.transfer_canary(canary, *id, &mut effects);
                 }
                 if !is_running {
-                    self.transfer_attempt(*id, &mut effects);
+                    self.transfer_attempt(*id, *succeeds, &mut effects);
                 }
                 Ok(effects)
             }
@@ -273,6 +276,7 @@ impl State {
             Command::WakeRollouts { services, read_at, .. } => {
                 Ok(self.wake_rollouts(services, *read_at, context.at))
             }
+            Command::AbandonReplicas { id } => self.abandon_replicas(at, *id),
             Command::OpenWindow { id } => self.open_window(*id),
             Command::NoteNodeStop { node } => self.note_node_stop(*node, context.at),
             Command::ForgetCache { node, revision, services } => {
@@ -291,4 +295,12 @@ impl State {
 /// How a local user appears as the author of a version or of an audit event.
 pub fn local_author(uid: u32, login_uid: Option<u32>) -> String {
     format!("uid {}", login_uid.unwrap_or(uid))
+}
+
+/// Parses `root`, `1000` and `uid 1000`.
+pub fn parse_uid(text: &str) -> Option<u32> {
+    match text {
+        "root" => Some(0),
+        _ => text.trim_start_matches("uid").trim_start_matches([' ', ':']).parse().ok(),
+    }
 }

@@ -219,6 +219,7 @@ impl State {
             id: grant.id,
             value: ValueKey { secret: secret.id, version },
             size: u32::try_from(stored.value.size()).unwrap_or(u32::MAX),
+            is_written: stored.is_written,
             name: secret.name.clone(),
             target: grant.target.clone(),
             uid: grant.uid,

@@ -123,14 +123,20 @@ impl State {
         nodes + others
     }
 
-    /// As [`Self::outdated_certificate_count`], without the operators who have renewed every copy that
-    /// is known to be in use.
-    pub fn awaited_renewal_count(&self, now: Timestamp) -> usize {
-        let marked = self.cluster().into_iter().flat_map(|cluster| &cluster.uncertified_operators);
-        let renewed = marked
-            .filter_map(|id| self.operators.get(id))
-            .filter(|operator| !self.needs_current_ca(operator, now));
-        self.outdated_certificate_count() - renewed.count()
+    /// Those of [`Self::outdated_certificate_count`], as in `operator ann`, without the operators who have
+    /// renewed every copy that is known to be in use. Operators come first, because they renew last.
+    pub fn awaited_renewals(&self, now: Timestamp) -> Vec<String> {
+        let Some(cluster) = self.cluster() else { return Vec::new() };
+        let operators =
+            cluster.uncertified_operators.iter().filter_map(|id| self.operators.get(id));
+        let operators = operators.filter(|operator| self.needs_current_ca(operator, now));
+        let managers = cluster.uncertified.iter().filter_map(|id| self.members.get(id));
+        let nodes = self.nodes.values().filter(|node| node.former_certificate);
+        let mut awaited =
+            Vec::from_iter(operators.map(|operator| format!("operator {}", operator.name)));
+        awaited.extend(managers.map(|manager| format!("manager {}", manager.hostname)));
+        awaited.extend(nodes.map(|node| format!("node {}", node.hostname)));
+        awaited
     }
 
     /// Whether the leader must create a new root CA: either a removed or demoted manager knows the

@@ -188,6 +188,8 @@ pub enum Command {
     },
     /// Makes the previous spec of a service the current one again.
     RollbackService { id: ServiceId },
+    /// A bare `service update --force`: dismisses a failed rollout, and gives up the replicas that are down.
+    AbandonReplicas { id: ServiceId },
     /// Opens the windows of a service's running tasks.
     OpenWindow { id: ServiceId },
     /// Removes a service. Its tasks lose their secrets at once.
@@ -202,7 +204,7 @@ pub enum Command {
         cgroup: String,
         pod: Option<keyhole_domain::Pod>,
         is_running: bool,
-        /// The restarted canary that this task replaces.
+        /// The restarted canary, or replica of an attempt, that this task replaces.
         succeeds: Option<TaskId>,
     },
     /// A node reports that a task has ended.

@@ -14,8 +14,8 @@ pub use self::results::FallbackResult;
 use crate::apply::CommandEffects;
 use crate::min_level;
 use crate::{
-    ChangedSecret, Finding, Grant, Outcome, Rejection, ReplicaRef, Rollout, RolloutChange,
-    RolloutProgress, RowKey, Secret, Service, State, Task,
+    ChangeKind, ChangedSecret, Finding, Grant, Outcome, Rejection, ReplicaRef, Rollout,
+    RolloutChange, RolloutProgress, RowKey, Secret, Service, State, Task,
 };
 
 /// The version of a secret with which a service last worked.
@@ -37,7 +37,7 @@ pub struct Fallback {
     pub rendered: BTreeMap<SecretId, Version>,
     pub cause: Finding,
     pub at: Timestamp,
-    /// How many [`Attempt`]s have failed.
+    /// How many [`Attempt`]s have failed. From level 7 on, one in a healthy service begins a new count.
     pub failed_attempts: u32,
 }
 
@@ -47,6 +47,8 @@ pub struct Attempt {
     pub replica: ReplicaRef,
     /// The first task that has started in its place.
     pub successor: Option<TaskId>,
+    /// As in [`FallbackUpdate`].
+    pub good_start_millis: Option<u64>,
 }
 
 /// What the leader decides about a fallback.
@@ -55,6 +57,8 @@ pub enum FallbackDecision {
     Begin,
     Attempt,
     AttemptFailed,
+    /// Its replica was stopped or replaced before a verdict, so it is repeated. From level 7 on.
+    AttemptInterrupted,
     /// The attempt has proven the current versions.
     End,
 }
@@ -68,6 +72,8 @@ pub struct FallbackUpdate {
     pub progress: RolloutProgress,
     pub decision: FallbackDecision,
     pub evidence: Finding,
+    /// How long the replica of a new attempt took to become healthy at its last start. From level 7 on.
+    pub good_start_millis: Option<u64>,
 }
 
 /// The secrets that were changed themselves, each with its working version.
@@ -109,7 +115,7 @@ impl State {
     }
 
     /// The secrets whose new versions reach these grants, directly or through templates.
-    fn unpinned_contents<'a>(
+    pub(crate) fn unpinned_contents<'a>(
         &self,
         grants: impl Iterator<Item = &'a Grant>,
     ) -> impl Iterator<Item = SecretId> {
@@ -136,7 +142,7 @@ impl State {
     }
 
     /// Whether a version is stored, and nothing in it is revoked or leaked.
-    fn may_return(&self, value: ValueKey) -> bool {
+    pub(crate) fn may_return(&self, value: ValueKey) -> bool {
         self.with_inputs(value).all(|ValueKey { secret: id, version }| {
             let stored = self.secrets.get(&id).and_then(|secret| secret.versions.get(version));
             stored.is_some_and(|stored| !stored.is_leaked)
@@ -185,7 +191,11 @@ impl State {
     }
 
     /// Removes each change with a matching secret, and the results that depend on no other change.
-    fn remove_changes(&self, versions: &mut WorkingVersions, is_match: impl Fn(ValueKey) -> bool) {
+    pub(crate) fn remove_changes(
+        &self,
+        versions: &mut WorkingVersions,
+        is_match: impl Fn(ValueKey) -> bool,
+    ) {
         let matching = changed_values(versions).filter(|value| is_match(*value));
         let changes: BTreeSet<_> = matching.map(|value| versions[&value.secret].change).collect();
         versions.retain(|_, working| !changes.contains(&working.change));
@@ -214,7 +224,12 @@ impl State {
     }
 
     /// Passes an attempt on to a new task. A claim has no name, so the first one that fits counts.
-    pub(crate) fn transfer_attempt(&mut self, id: TaskId, effects: &mut CommandEffects) {
+    pub(crate) fn transfer_attempt(
+        &mut self,
+        id: TaskId,
+        succeeds: Option<TaskId>,
+        effects: &mut CommandEffects,
+    ) {
         let Some(task) = self.running_task(&id) else { return };
         let Task { service, node, .. } = *task;
         // A pod restarts in place.
@@ -223,8 +238,18 @@ impl State {
         if task.pod.is_some() || task.claimed_index != self.index || !is_paced {
             return;
         }
+        // Any other task that starts beside the running replica, such as a job, is not its successor.
+        let attempt = self.rollouts.get(&service).and_then(|rollout| rollout.attempt.as_ref());
+        let is_beside = attempt.is_some_and(|Attempt { replica, .. }| {
+            replica.has_stable_name()
+                && succeeds != Some(replica.task)
+                && self.running_task(&replica.task).is_some()
+        });
+        if is_beside && self.stores_rollout_history() {
+            return;
+        }
         if let Some(rollout) = self.rollouts.get_mut(&service)
-            && let Some(Attempt { replica, successor: successor @ None }) = &mut rollout.attempt
+            && let Some(Attempt { replica, successor: successor @ None, .. }) = &mut rollout.attempt
             && (replica.node == node || !replica.has_stable_name())
         {
             *successor = Some(id);
@@ -238,8 +263,14 @@ impl State {
         at: Timestamp,
         update: &FallbackUpdate,
     ) -> Result<CommandEffects, Rejection> {
-        let FallbackUpdate { service: id, expected, decision, ref progress, ref evidence } =
-            *update;
+        let FallbackUpdate {
+            service: id,
+            expected,
+            decision,
+            ref progress,
+            ref evidence,
+            good_start_millis,
+        } = *update;
         let service = self.service(id)?;
         let stale = || Rejection::StaleFallback { name: service.name.to_string() };
         let rollout = self.rollouts.get(&id).filter(|rollout| rollout.index == expected);
@@ -274,11 +305,19 @@ impl State {
                 }));
             }
             FallbackDecision::Attempt => {
-                attempt = Some(Attempt { replica: evidence.replica.clone(), successor: None });
+                attempt = Some(Attempt {
+                    replica: evidence.replica.clone(),
+                    successor: None,
+                    good_start_millis,
+                });
+                if self.stores_rollout_history() && !evidence.is_failure() {
+                    fallback.iter_mut().for_each(|fallback| fallback.failed_attempts = 0);
+                }
             }
             FallbackDecision::AttemptFailed => {
                 fallback.iter_mut().for_each(|fallback| fallback.failed_attempts += 1);
             }
+            FallbackDecision::AttemptInterrupted => {}
             FallbackDecision::End => {
                 fallback = None;
                 // The value may yet fail after the monitor period.
@@ -295,18 +334,32 @@ impl State {
             revision: self.revision(),
             at,
             secrets: secrets.collect(),
-            is_urgent: false,
-            is_canary: attempt.is_some(),
-            is_fallback,
+            kind: self.change_kind(decision),
         };
         let carriers = self.carriers_of(id, &versions);
         let mut effects = CommandEffects::rows([], Outcome::Service(id));
+        if self.stores_rollout_history() {
+            rollout.record_decision(decision, at);
+        }
         self.rollouts.insert(id, rollout);
         self.set_fallback(id, fallback, &mut effects);
         let rollout = self.begin_rollout(id, carriers, change, &mut effects);
         rollout.attempt = attempt;
         rollout.last_working = last_working;
         Ok(effects)
+    }
+
+    fn change_kind(&self, decision: FallbackDecision) -> ChangeKind {
+        let has_all_kinds = self.stores_rollout_history();
+        match decision {
+            FallbackDecision::Attempt if has_all_kinds => ChangeKind::Attempt,
+            FallbackDecision::AttemptFailed if has_all_kinds => ChangeKind::Return,
+            FallbackDecision::AttemptInterrupted => ChangeKind::Return,
+            FallbackDecision::End if has_all_kinds => ChangeKind::AttemptPassed,
+            FallbackDecision::Attempt => ChangeKind::Canary,
+            FallbackDecision::Begin | FallbackDecision::AttemptFailed => ChangeKind::Fallback,
+            FallbackDecision::End => ChangeKind::Value,
+        }
     }
 
     fn set_fallback(

@@ -13,7 +13,8 @@ use std::collections::BTreeSet;
 use keyhole_domain::{NodeId, Timestamp};
 
 use crate::{
-    Command, Node, Outcome, Rejection, RowKey, Service, State, apply::CommandEffects, min_level,
+    Command, FallbackDecision, Node, Outcome, Rejection, RowKey, Service, State,
+    apply::CommandEffects, min_level,
 };
 
 /// The lowest level at which this release serves nodes and operators.
@@ -46,6 +47,22 @@ fn required_level(command: &Command) -> u32 {
         Command::PurgeSecret { .. }
         | Command::RestoreSecret { .. }
         | Command::ForgetRemovedSecrets => min_level::ARCHIVE,
+        Command::AbandonReplicas { .. } => min_level::ROLLOUT_HISTORY,
+        Command::UpdateFallback(update)
+            if update.good_start_millis.is_some()
+                || update.decision == FallbackDecision::AttemptInterrupted =>
+        {
+            min_level::ROLLOUT_HISTORY
+        }
+        Command::UpdateRollouts { updates }
+            if updates
+                .iter()
+                .flat_map(|update| &update.progress)
+                .flat_map(|progress| &progress.steps)
+                .any(|step| step.repeats > 0) =>
+        {
+            min_level::ROLLOUT_HISTORY
+        }
         _ => FLOOR,
     }
 }

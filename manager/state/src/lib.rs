@@ -67,7 +67,7 @@ mod template_table;
 mod versions;
 mod window;
 
-pub use apply::{CommandEffects, Outcome, local_author};
+pub use apply::{CommandEffects, Outcome, local_author, parse_uid};
 pub use archive::ArchivedVersion;
 pub use assignment::TaskAdmission;
 pub use audit_head::AuditHead;
@@ -102,8 +102,9 @@ pub use result::{RenderedResult, changed_results};
 pub use retained::{RetainedGrants, RunningTasks};
 pub use revocation::{Revocation, RevokedSecret};
 pub use rollout::{
-    ChangedSecret, Finding, FindingKind, OwnerRef, Platform, ReplicaRef, Rollout, RolloutChange,
-    RolloutProgress, RolloutUpdate, ServiceFailure, Step, StepState,
+    ChangeKind, ChangedSecret, Finding, FindingKind, FormerUser, OwnerRef, Platform, ReplicaRef,
+    Rollout, RolloutChange, RolloutHistory, RolloutProgress, RolloutUpdate, ServiceFailure, Step,
+    StepState,
 };
 pub use rotation::{Credential, CredentialStatus, Rotation, RotationRequest, SourceStep};
 pub use row::{Row, RowKey};

@@ -11,8 +11,8 @@ use keyhole_domain::{FailureAction, Labels, NodeId, Revision, SecretId, ServiceI
 use crate::apply::CommandEffects;
 use crate::placement::list_of;
 use crate::{
-    ChangedSecret, EXPIRY_LABEL, Revocation, RolloutChange, RowKey, Service, ServiceSpec, State,
-    UnconstrainedPolicy, has_expiry_label, min_level,
+    ChangeKind, ChangedSecret, EXPIRY_LABEL, Revocation, RolloutChange, RowKey, Service,
+    ServiceSpec, State, UnconstrainedPolicy, has_expiry_label, min_level,
 };
 
 impl State {
@@ -65,6 +65,9 @@ impl State {
         }
         if reaches(min_level::NODE_CACHES) {
             self.begin_tracking_caches(effects);
+        }
+        if reaches(min_level::ROLLOUT_HISTORY) {
+            self.store_inferred_histories(effects);
         }
         if reaches(min_level::MIGRATING_RAISE) {
             self.migrate_services(level, at, effects);
@@ -162,9 +165,7 @@ impl State {
                 revision: self.revision(),
                 at,
                 secrets: secrets.collect(),
-                is_urgent: false,
-                is_canary: false,
-                is_fallback: false,
+                kind: ChangeKind::Value,
             };
             self.begin_rollout(service, rotated, change, effects);
         }

@@ -63,3 +63,11 @@ pub(crate) const EXPIRING_TOKENS: u32 = 7;
 pub(crate) const OPERATOR_ENDS: u32 = 7;
 /// Removed secrets and pruned marks go to the archive.
 pub(crate) const ARCHIVE: u32 = 7;
+/// A rollout stores its attempts, its repeated starts and `service update --force`.
+pub(crate) const ROLLOUT_HISTORY: u32 = 7;
+/// A secret remembers the services that have lost it.
+pub(crate) const FORMER_USERS: u32 = 7;
+/// `secret retry` starts a replica that has crashed without pausing its rollout.
+pub(crate) const RETRIED_CRASHES: u32 = 7;
+/// A version records that no template has rendered it.
+pub(crate) const WRITTEN_VERSIONS: u32 = 7;

@@ -20,7 +20,7 @@ enum Permission {
     ReadAudit,
     /// The request reads facts about the whole cluster.
     ReadCluster,
-    /// The request changes secrets or services. A scope limits which ones.
+    /// The request changes secrets or services, or tests a guess of a value. A scope limits which ones.
     Write,
     /// The request changes the credentials of secrets with a source. A scope limits which ones.
     Rotate,
@@ -54,16 +54,19 @@ actions! {
     Read:
         ListSecrets InspectSecret SecretStatus ListProblems WatchDelivery ListRotations
         ListServices InspectService ServiceTasks
-        ListNodes InspectNode NodeTasks Search;
+        ListNodes InspectNode NodeTasks Search
+        // The key is public. A refusal is left to the request with the value, which names its secret.
+        GetSealKey;
     ReadAudit:
         AskAudit;
     ReadCluster:
         ClusterStatus ListManagers AuditHeads ListOperators InspectOperator;
     Write:
         CreateSecret RotateSecrets ApplySecrets RollbackSecret UpdateSecret RemoveSecret
-        RestoreSecret CreateService UpdateService ApplyServices RollbackService OpenWindow RemoveService;
+        CompareSecret RestoreSecret
+        CreateService UpdateService ApplyServices RollbackService OpenWindow RemoveService;
     Rotate:
-        GetSealKey AskRotation RotateAtSource FollowStore;
+        AskRotation RotateAtSource FollowStore;
     Administer:
         UpdateNode RemoveNode
         PromoteManager DemoteManager RemoveManager TransferLeader
@@ -115,7 +118,9 @@ pub(crate) fn action_for(command: &Command) -> Option<ActionKind> {
         Command::RemoveSecret { .. } | Command::PurgeSecret { .. } => ActionKind::RemoveSecret,
         Command::RestoreSecret { .. } => ActionKind::RestoreSecret,
         Command::CreateService { .. } => ActionKind::CreateService,
-        Command::UpdateService { .. } => ActionKind::UpdateService,
+        Command::UpdateService { .. } | Command::AbandonReplicas { .. } => {
+            ActionKind::UpdateService
+        }
         Command::RollbackService { .. } => ActionKind::RollbackService,
         Command::OpenWindow { .. } => ActionKind::OpenWindow,
         Command::RemoveService { .. } => ActionKind::RemoveService,
@@ -286,6 +291,7 @@ impl State {
                 check.grant(service.name.as_str(), before.chain(after))
             }
             Command::RollbackService { id }
+            | Command::AbandonReplicas { id }
             | Command::OpenWindow { id }
             | Command::RemoveService { id } => {
                 let service = check.service(*id)?;

@@ -15,6 +15,7 @@ pub mod labels;
 pub mod leaks;
 pub mod pinned_pairs;
 pub mod placement;
+pub mod reactions;
 pub mod results;
 pub mod rollback;
 pub mod rotator_run;

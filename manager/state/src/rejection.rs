@@ -93,7 +93,7 @@ pub enum Rejection {
     #[error("service {name} has no grant with window=, so its files can always be opened")]
     NoWindow { name: String },
     #[error(
-        "{count} constraints of {bytes} bytes given; a service has at most {MAX_CONSTRAINTS} of \
+        "{count} constraints and patterns of --pods, of {bytes} bytes, given; a service has at most {MAX_CONSTRAINTS} of \
              {MAX_CONSTRAINT_BYTES} bytes in all"
     )]
     TooManyConstraints { count: usize, bytes: usize },

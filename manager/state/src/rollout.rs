@@ -5,6 +5,8 @@
 //! the rules in `keyhole_rollout`. Invariant: a restart is recorded before it is ordered,
 //! so the next leader knows it.
 
+mod former_users;
+mod history;
 mod track;
 
 use std::collections::{BTreeMap, BTreeSet};
@@ -14,6 +16,8 @@ use keyhole_domain::{
     NodeId, OnRotate, Revision, SecretId, ServiceId, TaskId, Timestamp, ValueKey, Version,
 };
 
+pub use self::former_users::FormerUser;
+pub use self::history::RolloutHistory;
 pub(crate) use self::track::VersionSwitches;
 use crate::apply::CommandEffects;
 use crate::{
@@ -42,6 +46,12 @@ pub struct Rollout {
     pub last_working: WorkingVersions,
     /// The replica that alone has the latest change, during a fallback.
     pub attempt: Option<Attempt>,
+    /// These three are stored from level 7 on. Read them through [`State::rollout_history`].
+    pub schedule_position: u32,
+    pub last_attempt_at: Option<Timestamp>,
+    pub abandoned_at: Option<Timestamp>,
+    /// How many attempts were repeated because they had no verdict.
+    pub interruptions: u32,
 }
 
 /// One command that has changed a service's files.
@@ -51,12 +61,25 @@ pub struct RolloutChange {
     pub at: Timestamp,
     /// The secrets that it has touched.
     pub secrets: Vec<ChangedSecret>,
-    /// Whether the old password is revoked at once, so that waiting gains nothing.
-    pub is_urgent: bool,
-    /// Whether only canaries, or the replica of an attempt, received the change.
-    pub is_canary: bool,
-    /// Whether the leader has brought older versions back.
-    pub is_fallback: bool,
+    pub kind: ChangeKind,
+}
+
+/// What a change does. Below level 7, the last three are stored as `Canary`, `Fallback` and `Value`.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
+pub enum ChangeKind {
+    /// All replicas get other files, as from a rotation, a rollback or a retry.
+    #[default]
+    Value,
+    /// The old password is revoked at once, so waiting gains nothing.
+    UrgentValue,
+    Canary,
+    Fallback,
+    /// During a fallback, one replica gets the current versions.
+    Attempt,
+    /// That replica returns to the older versions.
+    Return,
+    /// That replica has proven the current versions, so the others get them too.
+    AttemptPassed,
 }
 
 /// One secret of a change.
@@ -150,6 +173,8 @@ pub struct Step {
     pub refusal: Option<String>,
     /// How long the run took from its start to its first read, from level 4 on.
     pub first_read_millis: Option<u64>,
+    /// How often the start has been ordered again after a failure, from level 7 on.
+    pub repeats: u32,
 }
 
 /// How far a [`Step`] has come. Only release 0.6 stores the other states than `Proven`, which all mean
@@ -247,6 +272,10 @@ impl Rollout {
             progress: RolloutProgress::default(),
             last_working: WorkingVersions::new(),
             attempt: None,
+            schedule_position: 0,
+            last_attempt_at: None,
+            abandoned_at: None,
+            interruptions: 0,
         }
     }
 
@@ -265,7 +294,7 @@ impl Rollout {
         let recent = failure.iter().filter(|failure| failure.change == self.change);
         let mut causes = pause.iter().chain(recent.map(|failure| &failure.finding));
         let has_failed = causes.any(Finding::may_be_due_to_value) && !is_proven;
-        (has_failed && !self.change.is_canary && !self.change.is_fallback).then_some(&self.change)
+        (has_failed && self.change.gives_current_versions()).then_some(&self.change)
     }
 
     /// The earlier change with which this replica has failed, until the service has recovered.
@@ -278,15 +307,33 @@ impl Rollout {
 
     /// The runs that are to be replaced for the latest change.
     pub fn ordered_runs(&self) -> impl Iterator<Item = &ReplicaRef> {
-        self.progress
-            .steps
-            .iter()
-            .filter(|step| step.change == self.change.revision.index)
-            .map(|step| &step.replica)
+        self.ordered_steps().map(|step| &step.replica)
+    }
+
+    pub fn ordered_steps(&self) -> impl Iterator<Item = &Step> {
+        self.progress.steps.iter().filter(|step| !step.is_for_earlier_change(self))
     }
 }
 
 impl RolloutChange {
+    pub fn is_urgent(&self) -> bool {
+        self.kind == ChangeKind::UrgentValue
+    }
+
+    /// Whether only canaries, or the replica of an attempt, receive the change.
+    pub fn is_preview(&self) -> bool {
+        matches!(self.kind, ChangeKind::Canary | ChangeKind::Attempt)
+    }
+
+    pub fn gives_older_versions(&self) -> bool {
+        matches!(self.kind, ChangeKind::Fallback | ChangeKind::Return)
+    }
+
+    /// Whether all replicas are to get the current versions.
+    pub fn gives_current_versions(&self) -> bool {
+        matches!(self.kind, ChangeKind::Value | ChangeKind::UrgentValue | ChangeKind::AttemptPassed)
+    }
+
     /// Whether it came after that change, and has touched all of its secrets again.
     pub fn replaces(&self, earlier: &Self) -> bool {
         self.revision > earlier.revision
@@ -309,13 +356,6 @@ impl Step {
     pub fn restarting_in_place(mut self) -> Self {
         self.replica.platform = Platform::Supervised;
         self
-    }
-}
-
-impl Service {
-    /// When it was last updated, if that was a bare `service update --force`.
-    pub fn forced_at(&self) -> Option<Timestamp> {
-        (self.previous.as_ref() == Some(&self.spec)).then_some(self.updated_at)
     }
 }
 
@@ -393,6 +433,14 @@ impl State {
     pub(crate) fn paces(&self, spec: &ServiceSpec) -> bool {
         spec.restarts()
             || (self.level >= min_level::PACED_NOTIFICATIONS && spec.on_rotate().is_some())
+    }
+
+    /// Whether a change would reach a task of the service: one that runs, or one that Keyhole would start.
+    pub fn has_replicas(&self, service: &Service) -> bool {
+        let rollout = self.rollouts.get(&service.id);
+        let is_awaited = rollout.is_some_and(|rollout| rollout.progress.awaited().next().is_some());
+        self.tasks_of_service(service.id).running().next().is_some()
+            || (is_awaited && service.spec.on_rotate().is_some())
     }
 
     /// Whether a dormant rollout waits for this read by a service on a node.

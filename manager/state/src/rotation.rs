@@ -8,11 +8,13 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use keyhole_domain::{
     Labels, MAX_PROBLEM_BYTES, Revision, SecretId, SecretName, Timestamp, ValueKey, Version,
+    rotator,
 };
 
 use crate::apply::{ApplyContext, CommandEffects};
 use crate::{
-    Outcome, Rejection, RenderedResult, RotateItem, RowKey, SealedValue, State, min_level,
+    LookupIntent, Outcome, Rejection, RenderedResult, RotateItem, RowKey, SealedValue, Secret,
+    State, min_level,
 };
 
 /// The longest name that a source may give a credential, in bytes.
@@ -173,6 +175,17 @@ impl Rotation {
 }
 
 impl State {
+    /// The logins that `rotator add` has granted to the rotator, each after the name of the secret
+    /// that it is for. That secret need not exist yet.
+    pub fn rotator_logins(&self) -> impl Iterator<Item = (SecretName, &Secret)> {
+        let service = self.find_service(rotator::SERVICE, LookupIntent::Grant).ok();
+        let grants = service.into_iter().flat_map(|service| &service.spec.grants);
+        grants.filter_map(|grant| {
+            let login = self.secrets.get(&grant.secret)?;
+            Some((login.labels.value(rotator::LABEL)?.parse().ok()?, login))
+        })
+    }
+
     /// The rotation state of each secret that has a source.
     pub fn rotations(&self) -> &BTreeMap<SecretId, Rotation> {
         &self.rotations

@@ -4,12 +4,12 @@
 //! Invariant: an operator cannot see an object outside the scope. The object is in no list, and is
 //! not found by its name or id.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::fmt;
 use std::ops::Bound;
 use std::str::FromStr;
 
-use keyhole_domain::{SecretId, SecretName, ServiceId, ServiceName};
+use keyhole_domain::{SecretId, SecretName, ServiceId, ServiceName, ValueKey, Version};
 
 use crate::resolve::{unique_match, with_id_prefix};
 use crate::{LookupIntent, Rejection, Secret, Service, State};
@@ -283,6 +283,27 @@ impl<'a> ScopedState<'a> {
             .into_iter()
             .filter(|name| self.has_service_named(name))
             .collect()
+    }
+
+    /// The names of the visible services that get each version of a secret, also through a template.
+    pub fn users_by_version(self, secret: SecretId) -> BTreeMap<Version, BTreeSet<String>> {
+        let mut users = BTreeMap::<_, BTreeSet<_>>::new();
+        let results = self.state.templates_of(secret).map(|template| template.secret);
+        for granted in results.chain([secret]).filter_map(|id| self.state.secrets.get(&id)) {
+            for name in self.users_of(granted.id) {
+                let Ok(service) = self.find_service(&name, LookupIntent::Grant) else { continue };
+                for grant in service.live_grants().filter(|grant| grant.secret == granted.id) {
+                    let version = service.fixed_version(grant).unwrap_or(granted.current);
+                    let own = ValueKey { secret: granted.id, version };
+                    let stored = granted.versions.get(version);
+                    let inputs = stored.into_iter().flat_map(|stored| stored.inputs.iter());
+                    for key in inputs.chain([&own]).filter(|key| key.secret == secret) {
+                        users.entry(key.version).or_default().insert(name.clone());
+                    }
+                }
+            }
+        }
+        users
     }
 
     /// Whether a template or a visible service uses the secret.

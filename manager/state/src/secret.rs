@@ -71,6 +71,9 @@ pub struct SecretVersion {
     pub has_failed_rollout: bool,
     /// Whether an operator has said that no service may fall back to it.
     pub is_leaked: bool,
+    /// Whether it was stored as given, and not rendered. That decides how `--env-file` reads its quotes.
+    /// False for all versions from before cluster level 7, whose reading must not change.
+    pub is_written: bool,
 }
 
 impl SecretVersion {
@@ -85,6 +88,7 @@ impl SecretVersion {
             has_failed: false,
             has_failed_rollout: false,
             is_leaked: false,
+            is_written: false,
         }
     }
 }
@@ -113,6 +117,8 @@ pub struct Secret {
     pub canary: Option<Box<crate::CanaryVersion>>,
     /// The newest version that a removed node may have had. `None` before cluster level 3.
     pub on_removed_node: Option<Version>,
+    /// The services that have lost it, oldest first. From level 7 on.
+    pub former_users: Vec<crate::FormerUser>,
 }
 
 impl Secret {
@@ -199,6 +205,7 @@ impl State {
                 origin: None,
                 canary: None,
                 on_removed_node: None,
+                former_users: Vec::new(),
             },
         );
         let rows = [RowKey::Secret(id), RowKey::Version(id, Version::FIRST)];

@@ -212,8 +212,21 @@ impl State {
 
     /// Checks that a service may have this spec.
     pub fn check_spec(&self, request: &ServiceRequest) -> Result<(), Rejection> {
-        Self::check_constraints(&request.constraints, &request.pods)?;
+        Self::check_spec_size(request, request.grants.len())?;
         self.check_grants(&request.grants)
+    }
+
+    /// The limits of a spec with this many grants. A manager checks them before it proposes a command,
+    /// which would take all of an oversized spec into the Raft log and the audit log.
+    pub(crate) fn check_spec_size(
+        request: &ServiceRequest,
+        grants: usize,
+    ) -> Result<(), Rejection> {
+        Self::check_constraints(&request.constraints, &request.pods)?;
+        if grants > MAX_GRANTS {
+            return Err(Rejection::TooManyGrants { count: grants });
+        }
+        Ok(())
     }
 
     /// Runs `change`, which collects the secrets of the grants that it drops, and then releases
@@ -264,6 +277,7 @@ impl State {
         self.service_names.remove(&name);
         if let Some(service) = self.services.remove(id) {
             released.extend(service.all_grants().map(|grant| grant.secret));
+            self.note_former_user(&service, &[], &mut effects);
         }
         Ok(effects)
     }
@@ -280,6 +294,10 @@ impl State {
         let Some(mut service) = self.services.remove(id) else {
             return Err(not_found(id));
         };
+        let rows = [RowKey::Cluster, RowKey::Service(id)];
+        let mut effects =
+            CommandEffects { nodes, ..CommandEffects::rows(rows, Outcome::Service(id)) };
+        self.note_former_user(&service, &spec.grants, &mut effects);
         released.extend(service.retained_grants().map(|grant| grant.secret));
         let live = self.tasks_of_service(id).running();
         service.update_retained_grants(&spec.grants, running, live.map(|task| task.id));
@@ -292,10 +310,9 @@ impl State {
         service.updated_at = at;
         service.index = index;
         self.services.insert(service);
-        let rows = [RowKey::Cluster, RowKey::Service(id)];
         // Some versions may have been kept only because the dropped spec pinned them.
         released.extend(dropped.iter().flat_map(|spec| &spec.grants).map(|grant| grant.secret));
-        Ok(CommandEffects { nodes, ..CommandEffects::rows(rows, Outcome::Service(id)) })
+        Ok(effects)
     }
 
     /// Turns requests into grants. An unchanged grant keeps its id, so that its file keeps its
@@ -334,9 +351,6 @@ impl State {
     }
 
     fn check_grants(&self, requests: &[GrantRequest]) -> Result<(), Rejection> {
-        if requests.len() > MAX_GRANTS {
-            return Err(Rejection::TooManyGrants { count: requests.len() });
-        }
         for request in requests {
             let secret = self.secret(request.secret)?;
             if request.window.is_on() && request.reads == ReadPattern::EachUse {

@@ -244,6 +244,7 @@ impl State {
                     labels: secret.labels.clone(),
                     origin: secret.origin.clone(),
                     canary: secret.canary.clone(),
+                    former_users: secret.former_users.clone(),
                     ..*secret
                 };
                 Row::Secret(bare)

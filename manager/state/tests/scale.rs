@@ -34,6 +34,7 @@ fn secret(n: usize) -> [Row; 2] {
         origin: None,
         canary: None,
         on_removed_node: None,
+        former_users: Vec::new(),
     };
     let version = SecretVersion {
         created_at: Timestamp(1),
@@ -45,6 +46,7 @@ fn secret(n: usize) -> [Row; 2] {
         has_failed: false,
         has_failed_rollout: false,
         is_leaked: false,
+        is_written: false,
     };
     [Row::Secret(secret), Row::Version(id, Version::FIRST, version)]
 }

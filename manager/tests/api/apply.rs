@@ -93,7 +93,12 @@ async fn apply_is_idempotent_and_audits_every_equal_value() {
     assert_eq!(apply(&mut operator, &[("a", b"two")]).await, [("same", 2)]);
     operator.rotate_keys(v1::RotateKeysRequest::default()).await.unwrap();
     assert_eq!(apply(&mut operator, &[("a", b"two")]).await, [("same", 2)], "under another key");
-    let all = operator.list_secrets(v1::ListRequest {}).await.unwrap().into_inner().secrets;
+    let all = operator
+        .list_secrets(v1::ListObjectsRequest::default())
+        .await
+        .unwrap()
+        .into_inner()
+        .secrets;
     let versions = all.iter().map(|secret| (secret.name.as_str(), secret.versions.len()));
     assert_eq!(
         versions.collect::<BTreeMap<_, _>>(),

@@ -36,7 +36,7 @@ async fn a_secret_lives_through_create_rotate_rollback_and_rm_and_a_restart() {
     assert_eq!(rotate(&mut operator, "db", b"three").await.unwrap().version, 3);
     let removed = operator.remove_secret(remove_request("db")).await.unwrap().into_inner();
     assert_eq!((removed.id, removed.name.as_str()), (created.id, "db"));
-    let all = operator.list_secrets(v1::ListRequest {}).await.unwrap().into_inner();
+    let all = operator.list_secrets(v1::ListObjectsRequest::default()).await.unwrap().into_inner();
     assert!(all.secrets.is_empty());
 }
 
@@ -381,4 +381,52 @@ async fn the_in_use_error_truncates_a_long_list_of_services() {
     let shown = status.message().matches(&long).count();
     let more = format!(" and {} more; remove it from them first", 400 - shown);
     assert!(shown > 50 && status.message().contains(&more), "{status:?}");
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_list_has_only_what_was_asked_for() {
+    use v1::list_objects_request::Detail;
+    let manager = TestManager::init().await;
+    let mut operator = manager.operator().await;
+    for name in ["db", "key"] {
+        create(&mut operator, name, b"v").await.unwrap();
+    }
+    for (name, sources) in [("web", &["db", "key"][..]), ("api", &["key"])] {
+        let grant =
+            |source: &&str| v1::GrantInput { source: (*source).to_owned(), ..Default::default() };
+        let grants = sources.iter().map(grant).collect();
+        let request = v1::CreateServiceRequest {
+            name: name.to_owned(),
+            grants,
+            any_node: Some(true),
+            ..Default::default()
+        };
+        operator.create_service(request).await.unwrap();
+    }
+    let request = |prefix: &str, detail: Detail| v1::ListObjectsRequest {
+        name_prefixes: vec![prefix.to_owned()],
+        detail: detail.into(),
+        ..Default::default()
+    };
+
+    for (detail, versions, services) in
+        [(Detail::Full, 1, 1), (Detail::Summary, 0, 1), (Detail::Name, 0, 0)]
+    {
+        let found = operator.list_secrets(request("d", detail)).await.unwrap().into_inner().secrets;
+        let found = found
+            .iter()
+            .map(|secret| (secret.name.as_str(), secret.versions.len(), secret.services.len()));
+        assert_eq!(Vec::from_iter(found), [("db", versions, services)]);
+    }
+    let holding = v1::ListObjectsRequest { holding: "db".to_owned(), ..Default::default() };
+    for (request, listed, omitted) in
+        [(request("w", Detail::Full), 2, 0), (request("w", Detail::Summary), 0, 2), (holding, 1, 1)]
+    {
+        let found = operator.list_services(request).await.unwrap().into_inner().services;
+        let specs = found.iter().flat_map(|service| &service.spec);
+        assert_eq!(
+            Vec::from_iter(specs.map(|spec| (spec.grants.len(), spec.omitted_grants))),
+            [(listed, omitted)]
+        );
+    }
 }

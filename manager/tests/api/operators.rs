@@ -102,8 +102,18 @@ async fn every_role_may_call_what_the_table_says_and_nothing_else() {
 }
 
 async fn names(operator: &mut Operator) -> (Vec<String>, Vec<String>) {
-    let secrets = operator.list_secrets(v1::ListRequest {}).await.unwrap().into_inner().secrets;
-    let services = operator.list_services(v1::ListRequest {}).await.unwrap().into_inner().services;
+    let secrets = operator
+        .list_secrets(v1::ListObjectsRequest::default())
+        .await
+        .unwrap()
+        .into_inner()
+        .secrets;
+    let services = operator
+        .list_services(v1::ListObjectsRequest::default())
+        .await
+        .unwrap()
+        .into_inner()
+        .services;
     let mut secret_names: Vec<_> = secrets.into_iter().map(|secret| secret.name).collect();
     let mut service_names: Vec<_> = services.into_iter().map(|service| service.name).collect();
     secret_names.sort();
@@ -231,7 +241,8 @@ async fn a_scope_shows_and_changes_its_own_names_only() {
     assert!(lines.iter().any(|line| line["actor"]["id"] == writer.id.as_str()), "who did it");
     let is_hidden_removal = |line: &serde_json::Value| {
         line["refused"]["action"] == "secret.rm"
-            && line["refused"]["why"] == "secret db_1 not found"
+            && line["refused"]["why"] == "not in the operator's scope"
+            && line["refused"]["facts"]["secrets"][0]["name"] == "db_1"
     };
     assert!(
         lines.iter().any(is_hidden_removal),

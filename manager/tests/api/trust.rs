@@ -34,7 +34,11 @@ pub(crate) async fn every_operator_rpc(
             if answers.len() >= 50 {
                 tokio::time::sleep(std::time::Duration::from_millis(100)).await;
             }
-            let answer = client.$method(v1::$request::default()).await.map(drop);
+            let mut answer = client.$method(v1::$request::default()).await.map(drop);
+            // The manager closes the connection of a removed caller at some point, and the channel opens another.
+            if answer.as_ref().is_err_and(|status| status.code() == Code::Unknown) {
+                answer = client.$method(v1::$request::default()).await.map(drop);
+            }
             answers.push((stringify!($method), answer));
         )*};
     }
@@ -43,6 +47,7 @@ pub(crate) async fn every_operator_rpc(
         create_secret CreateSecretRequest,
         rotate_secrets RotateSecretsRequest,
         apply_secrets ApplySecretsRequest,
+        compare_secret CompareSecretRequest,
         rollback_secret RollbackSecretRequest,
         rollback_secrets RollbackSecretsRequest,
         restore_secret RestoreSecretRequest,
@@ -50,7 +55,7 @@ pub(crate) async fn every_operator_rpc(
         rollout_status RolloutStatusRequest,
         update_secret UpdateSecretRequest,
         remove_secret RemoveSecretRequest,
-        list_secrets ListRequest,
+        list_secrets ListObjectsRequest,
         inspect_secret ObjectRequest,
         secret_status ObjectRequest,
         secret_statuses SecretStatusesRequest,
@@ -67,7 +72,7 @@ pub(crate) async fn every_operator_rpc(
         rollback_service RollbackServiceRequest,
         open_window ObjectRequest,
         remove_service RemoveServiceRequest,
-        list_services ListRequest,
+        list_services ListObjectsRequest,
         inspect_service ObjectRequest,
         service_tasks ObjectRequest,
         list_nodes ListNodesRequest,
@@ -355,7 +360,7 @@ async fn an_operator_created_just_after_a_change_of_the_root_ca_can_connect_at_o
         root.rotate_ca(v1::RotateCaRequest::default()).await.unwrap();
         let created = manager.create_operator(name, v1::OperatorRole::Auditor, &[]).await;
         let mut auditor = OperatorClient::new(channel(&manager, &created.live).await);
-        auditor.list_secrets(v1::ListRequest {}).await.unwrap();
+        auditor.list_secrets(v1::ListObjectsRequest::default()).await.unwrap();
     }
 }
 

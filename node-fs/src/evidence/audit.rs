@@ -61,6 +61,7 @@ pub struct AuditedNode {
 
 /// A message to the writer thread.
 #[derive(Debug)]
+#[expect(clippy::large_enum_variant, reason = "nearly every message is an open")]
 enum Command {
     Write(OpenAttempt),
     /// Replies whether the line is on the disk.
@@ -85,6 +86,8 @@ pub struct OpenAttempt {
     pub target: String,
     /// The user id of the thread that opened the file.
     pub uid: u32,
+    /// The user who has started the task with `keyhole run`.
+    pub login_uid: Option<u32>,
     /// The id of the thread that opened the file.
     pub pid: u32,
     /// The process of this thread. `None` if it is unknown.
@@ -125,6 +128,8 @@ struct AuditLine<'a> {
     version: u64,
     target: &'a str,
     uid: u32,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    login_uid: Option<u32>,
     pid: u32,
     #[serde(skip_serializing_if = "Option::is_none")]
     process: Option<u32>,
@@ -446,6 +451,7 @@ fn encode_open(open: &OpenAttempt) -> String {
         version: open.version,
         target: &open.target,
         uid: open.uid,
+        login_uid: open.login_uid,
         pid: open.pid,
         process: process.map(|process| process.id.pid),
         parent: process.and_then(|process| process.ancestors.first()).map(|parent| parent.pid),

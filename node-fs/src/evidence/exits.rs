@@ -12,6 +12,7 @@ mod workers;
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
+use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 
 use keyhole_domain::{TaskId, Timestamp, ValueKey};
@@ -85,6 +86,12 @@ pub struct Exit {
     pub versions: ReceivedVersions,
 }
 
+impl Exit {
+    pub fn has_recent_receipt(&self) -> bool {
+        self.at.0.saturating_sub(self.receipt.at.0) < WATCH_NANOS
+    }
+}
+
 /// The watched processes of all tasks, and their recent exits.
 #[derive(Debug)]
 pub struct ExitLog {
@@ -93,6 +100,7 @@ pub struct ExitLog {
     runtime: Handle,
     table: Mutex<Table>,
     changed: Notify,
+    changes: AtomicU64,
     saving: Mutex<()>,
 }
 
@@ -121,6 +129,7 @@ impl ExitLog {
             runtime,
             table: Mutex::default(),
             changed: Notify::new(),
+            changes: AtomicU64::default(),
             saving: Mutex::default(),
         })
     }
@@ -143,7 +152,7 @@ impl ExitLog {
         let mut table = self.table.lock();
         let receipt = table.receipts.entry(task).or_default();
         *receipt = Receipt { revision: revision.max(receipt.revision), at: now() };
-        self.changed.notify_one();
+        self.note_change();
     }
 
     /// Records the values for which a task is about to be notified or restarted.
@@ -199,7 +208,7 @@ impl ExitLog {
             let process = Arc::new(process);
             table.watched.insert(key, (run, Some(process.clone())));
             self.runtime.spawn(self.clone().wait_for(key, process));
-            self.changed.notify_one();
+            self.note_change();
         }
     }
 
@@ -212,7 +221,7 @@ impl ExitLog {
         for (run, _) in self.table.lock().watched.values_mut() {
             run.is_ordered |= processes.contains(&run.process);
         }
-        self.changed.notify_one();
+        self.note_change();
     }
 
     /// The exits of the wanted services, including every watched process that exited before this
@@ -246,13 +255,23 @@ impl ExitLog {
             && (stored.is_replaced, &stored.report) != (exit.is_replaced, &exit.report)
         {
             stored.clone_from(exit);
-            self.changed.notify_one();
+            self.note_change();
         }
     }
 
     /// Exits before this time may be missing, although they would still count.
     pub fn lost_at(&self) -> Option<Timestamp> {
         self.table.lock().lost_at.filter(|at| now().0.saturating_sub(at.0) < WATCH_NANOS)
+    }
+
+    /// How many times a receipt, a run or an exit has been recorded.
+    pub fn changes(&self) -> u64 {
+        self.changes.load(Ordering::Acquire)
+    }
+
+    fn note_change(&self) {
+        self.changes.fetch_add(1, Ordering::Release);
+        self.changed.notify_one();
     }
 
     fn revision(&self) -> (u64, u64) {
@@ -272,8 +291,9 @@ impl ExitLog {
         let Some((run, _)) = table.watched.remove(&key) else { return };
         let receipt = table.receipts.get(&run.task).copied().unwrap_or_default();
         let at = now();
-        if run.is_ordered || at.0.saturating_sub(receipt.at.0) < WATCH_NANOS {
-            let started_at = started_at(run.process);
+        let started_at = started_at(run.process);
+        // Somebody may stop a run before its first read, and then no order may start it again.
+        if run.is_ordered || at.0.saturating_sub(receipt.at.max(started_at).0) < WATCH_NANOS {
             let versions = table.versions.get(&run.task).cloned().unwrap_or_default();
             let mut exit = Exit {
                 run,
@@ -290,7 +310,7 @@ impl ExitLog {
             }
             table.push(exit);
         }
-        self.changed.notify_one();
+        self.note_change();
     }
 }
 
@@ -322,7 +342,8 @@ impl Table {
                 .filter(|(_, exit)| !is_workload_full || is_same_workload(exit));
             let least_important = candidates.min_by_key(|(_, exit)| {
                 let is_unit = matches!(exit.run.workload, Workload::Unit(_));
-                (exit.run.is_ordered || exit.status != Some(0), is_unit)
+                let is_crash = exit.status != Some(0) && exit.has_recent_receipt();
+                (exit.run.is_ordered || is_crash, is_unit)
             });
             if let Some((position, _)) = least_important {
                 self.exits.remove(position);

@@ -8,6 +8,7 @@ mod docker_clients;
 mod exits;
 mod notifications;
 mod platforms;
+mod quiet;
 mod replicas;
 mod restarts;
 
@@ -25,7 +26,8 @@ use prost::Message;
 use tokio::sync::watch;
 
 use self::platforms::Platforms;
-use self::replicas::{HealthHistory, ReplicaSearch};
+use self::quiet::{Activity, QuietServices};
+use self::replicas::{HealthHistory, Replica, ReplicaSearch};
 use self::restarts::RestartOrders;
 pub use self::restarts::SetRestarting;
 use crate::evidence::exits::{ExitLog, Receipt, Run};
@@ -131,14 +133,49 @@ impl HealthMonitor {
     fn run(self, set_restarting: SetRestarting) {
         let mut orders = RestartOrders::new(set_restarting);
         let mut history = HealthHistory::default();
+        let mut quiet = QuietServices::default();
         while let Ok(mut pending) = self.requests.recv() {
             pending.extend(self.requests.try_iter().flatten());
+            quiet.note_requests(&pending);
             // Of several requests about one service, the leader's newest wins.
             pending.sort_by_key(|request| (request.change, request.may_act));
             let requests =
                 pending.into_iter().map(|request| (request.service.clone(), request)).collect();
-            self.survey(&requests, &mut orders, &mut history);
+            self.survey(&requests, &mut orders, &mut history, &mut quiet);
         }
+    }
+
+    /// The replicas of each of these services.
+    fn replicas(
+        &self,
+        requests: &BTreeMap<String, v1::HealthQuestion>,
+        platforms: &mut Platforms,
+        history: &mut HealthHistory,
+        quiet: &mut QuietServices,
+    ) -> BTreeMap<String, Vec<Replica>> {
+        let (began, activity) = (Instant::now(), Activity::now(&self.sources));
+        quiet.forget_old(began);
+        let mut replicas = BTreeMap::new();
+        let mut due = BTreeMap::new();
+        for (service, request) in requests {
+            if let Some(known) = quiet.reuse(request, activity, began) {
+                replicas.insert(service.clone(), known);
+            } else {
+                due.insert(service.as_str(), request);
+            }
+        }
+        if !due.is_empty() {
+            replicas.extend(ReplicaSearch::new(&self.sources, platforms, history).replicas(&due));
+        }
+        for (service, request) in due {
+            quiet.record(
+                request,
+                activity,
+                began,
+                replicas.get(service).map_or(&[], Vec::as_slice),
+            );
+        }
+        replicas
     }
 
     fn survey(
@@ -146,15 +183,18 @@ impl HealthMonitor {
         requests: &BTreeMap<String, v1::HealthQuestion>,
         orders: &mut RestartOrders,
         history: &mut HealthHistory,
+        quiet: &mut QuietServices,
     ) {
         let began = Instant::now();
         let observed_at = now().0;
         let sources = &self.sources;
         orders.collect_outcomes();
-        history.forget_old();
+        self.surveys.send_if_modified(|surveys| {
+            surveys.retain(|_, survey| began - survey.began < REPORT_LIFETIME);
+            false
+        });
         let mut platforms = Platforms::new(sources.plugin.clone());
-        let mut all_replicas =
-            ReplicaSearch::new(sources, &mut platforms, history).replicas(requests);
+        let mut all_replicas = self.replicas(requests, &mut platforms, history, quiet);
         // In this order, so that a process that exits meanwhile is in at least one of the lists.
         let mut all_exits = sources.exits.recent(|service| requests.contains_key(service));
         // A state from before an exit would make a deliberate stop look like a crash.
@@ -188,7 +228,6 @@ impl HealthMonitor {
                 sources.exits.update(exit);
             }
             self.surveys.send_modify(|surveys| {
-                surveys.retain(|_, survey| survey.began.elapsed() < REPORT_LIFETIME);
                 surveys.insert(service.clone(), Survey { change: request.change, began, report });
             });
         }

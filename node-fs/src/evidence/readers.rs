@@ -47,6 +47,7 @@ pub struct ReaderTracker {
     readers: Arc<Mutex<JournaledReaders>>,
     /// The clock tick of the newest read that has changed the table.
     last_read_tick: Arc<AtomicU64>,
+    recorded_reads: Arc<AtomicU64>,
     opens: Arc<Mutex<RecentOpens>>,
     reload_history: Arc<ReloadHistory>,
     exits: Arc<ExitLog>,
@@ -73,6 +74,7 @@ impl ReaderTracker {
         Self {
             readers: Arc::new(Mutex::new(readers)),
             last_read_tick: Arc::default(),
+            recorded_reads: Arc::default(),
             opens: Arc::default(),
             reload_history,
             exits,
@@ -127,8 +129,14 @@ impl ReaderTracker {
         let moment = moment();
         readers.apply(&ReadersChange::Read(source, read, process.clone(), moment));
         self.last_read_tick.store(moment.tick, Ordering::Release);
+        self.recorded_reads.fetch_add(1, Ordering::Release);
         drop(readers);
         self.exits.watch_worker(task, process);
+    }
+
+    /// How many reads have changed the table. A process that reads a version again does not.
+    pub fn recorded_reads(&self) -> u64 {
+        self.recorded_reads.load(Ordering::Acquire)
     }
 
     /// Rebuilds a lost record of service reads from what the running tasks have read.

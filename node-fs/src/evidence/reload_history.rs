@@ -206,6 +206,7 @@ mod tests {
                 version: Version::new(*version).unwrap(),
             },
             size: 1,
+            is_written: false,
             name: "pw".parse().unwrap(),
             target: target.parse().unwrap(),
             uid: 0,

@@ -36,6 +36,12 @@ pub fn read_text(pid: u32, file: &str) -> io::Result<String> {
     Ok(String::from_utf8_lossy(&read(pid, file)?).into_owned())
 }
 
+/// The user who has logged in and started a process, which `sudo` does not change. A daemon has none.
+pub fn login_uid(pid: u32) -> Option<u32> {
+    let uid = read_text(pid, "loginuid").ok()?.trim().parse().ok()?;
+    (uid != u32::MAX).then_some(uid)
+}
+
 /// The bytes of a file of a process.
 pub fn read(pid: u32, file: &str) -> io::Result<Vec<u8>> {
     std::fs::read(path_of(pid, file))

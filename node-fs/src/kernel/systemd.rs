@@ -13,6 +13,8 @@ NotifyAccess,CanReload,ReloadResult,ExecStartPost,ExecReload,SuccessExitStatus,R
 const CLEAN_SIGNALS: [i32; 4] = [libc::SIGHUP, libc::SIGINT, libc::SIGTERM, libc::SIGPIPE];
 /// The journal's entry for the beginning of a stop job or a restart job.
 const UNIT_STOPPING: &str = "MESSAGE_ID=de5b426a63be47a7b6ac3eaac82e2f6f";
+/// A unit that is stopped while it starts has only the entry for the end of that job.
+const STOP_JOB: &str = "JOB_TYPE=stop";
 
 /// Some properties of a unit.
 #[derive(Debug, Clone)]
@@ -160,8 +162,8 @@ pub fn has_logged_stop(unit: &str, since: Timestamp, until: Timestamp) -> io::Re
     let [since, until] =
         [since, until].map(|at| format!("@{}.{:06}", at.as_secs(), at.0 / 1000 % 1_000_000));
     let unit = format!("UNIT={unit}");
-    let query =
-        ["-qo", "cat", "--since", &since, "--until", &until, "_PID=1", UNIT_STOPPING, &unit];
+    let mut query = vec!["-qo", "cat", "--since", &since, "--until", &until];
+    query.extend(["_PID=1", UNIT_STOPPING, &unit, "+", "_PID=1", STOP_JOB, &unit]);
     run("journalctl", &["--sync"])?;
     Ok(!run("journalctl", &query)?.is_empty())
 }

@@ -64,6 +64,8 @@ pub struct Task {
     pub kind: TaskKind,
     /// When the task was registered.
     pub since: Timestamp,
+    /// The user who has started it with `keyhole run`.
+    pub login_uid: Option<u32>,
 }
 
 /// How the node recognises the processes of a task.
@@ -164,6 +166,9 @@ struct TaskFile {
     /// earlier builds do not know it and check the digest.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     service_id: Option<String>,
+    /// That of the only task. It is outside the digest for the same reason.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    login_uid: Option<u32>,
 }
 
 impl TaskFile {
@@ -292,7 +297,7 @@ impl TaskRegistry {
             );
             return;
         }
-        let service_id = stored.service_id;
+        let TaskFile { service_id, login_uid, .. } = stored;
         for stored in stored.tasks {
             let Ok(id) = stored.id.parse() else { continue };
             let task = Task {
@@ -301,6 +306,7 @@ impl TaskRegistry {
                 service_id: service_id.as_ref().and_then(|id| id.parse().ok()),
                 kind: TaskKind::from_stored(stored.cgroup, stored.path, stored.own, stored.pod),
                 since: Timestamp(stored.since),
+                login_uid,
             };
             if cgroup_exists(root, &task) {
                 tracing::info!(task = %task.id, service = task.service, "task restored");
@@ -440,7 +446,8 @@ impl TaskRegistry {
         let boot = self.boot.clone();
         let tasks = vec![StoredTask::from(task)];
         let service_id = task.service_id.map(|id| id.to_string());
-        let stored = TaskFile { format: FORMAT, boot, tasks, sha256: None, service_id };
+        let login_uid = task.login_uid;
+        let stored = TaskFile { format: FORMAT, boot, tasks, sha256: None, service_id, login_uid };
         write(&self.file(task.id), stored)
     }
 }
@@ -499,7 +506,7 @@ pub fn regenerate_task_ids(dir: &Path) -> Result<(), RegistryError> {
     let mut new_ids = BTreeMap::new();
     // The services' ids belong to the previous cluster, too.
     'files: for path in files(dir)? {
-        let Some(TaskFile { boot, tasks, .. }) = load(&path)? else {
+        let Some(TaskFile { boot, tasks, login_uid, .. }) = load(&path)? else {
             remove(&path)?;
             continue;
         };
@@ -511,7 +518,14 @@ pub fn regenerate_task_ids(dir: &Path) -> Result<(), RegistryError> {
                 let tasks = vec![task];
                 write(
                     &path,
-                    TaskFile { format: FORMAT, boot, tasks, sha256: None, service_id: None },
+                    TaskFile {
+                        format: FORMAT,
+                        boot,
+                        tasks,
+                        sha256: None,
+                        service_id: None,
+                        login_uid,
+                    },
                 )?;
                 continue 'files;
             }
@@ -521,7 +535,8 @@ pub fn regenerate_task_ids(dir: &Path) -> Result<(), RegistryError> {
             task.id = new_ids.entry(task.id).or_insert(TaskId::from_entropy(entropy)).to_string();
             let new = dir.join(DIR).join(format!("{}.json", task.id));
             let tasks = vec![task];
-            let stored = TaskFile { format: FORMAT, boot, tasks, sha256: None, service_id: None };
+            let stored =
+                TaskFile { format: FORMAT, boot, tasks, sha256: None, service_id: None, login_uid };
             write(&new, stored)?;
         }
         remove(&path)?;

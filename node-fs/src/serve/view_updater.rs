@@ -109,6 +109,7 @@ struct PublishedState {
     tasks: Arc<LiveTasks>,
     /// The services with files that are not in `assignment`.
     offline_services: BTreeSet<ServiceName>,
+    publications: u64,
 }
 
 /// A handle to the view updater, for the other components of the worker. Clones share one updater.
@@ -199,6 +200,11 @@ impl UpdaterHandle {
 
     pub fn tasks(&self) -> Arc<LiveTasks> {
         self.published.borrow().tasks.clone()
+    }
+
+    /// How many views this worker has published.
+    pub fn publications(&self) -> u64 {
+        self.published.borrow().publications
     }
 
     /// The revision that callers see. The kernel already knows about the changes of this revision.
@@ -675,7 +681,9 @@ impl ViewUpdater {
         self.log_refusals();
         let tasks =
             self.tasks.get_or_insert_with(|| Arc::new(self.registry.tasks().clone())).clone();
+        let publications = self.published.borrow().publications + 1;
         self.published.send_replace(PublishedState {
+            publications,
             assignment: self.assignment.clone(),
             tasks,
             offline_services: self.offline.services(),

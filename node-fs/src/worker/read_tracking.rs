@@ -111,6 +111,7 @@ impl ReadTracking {
                     return;
                 }
             }
+            let task = updater.tasks().get(&file.task).cloned();
             audit.record(OpenAttempt {
                 at: now(),
                 task: file.task,
@@ -120,10 +121,11 @@ impl ReadTracking {
                 version: file.value.version.get(),
                 target: file.target.to_string(),
                 uid: opened.uid,
+                login_uid: task.as_ref().and_then(|task| task.login_uid),
                 pid: opened.tid,
                 process,
                 cgroup: cgroup_of(&updater, &opened),
-                pod: updater.tasks().get(&file.task).and_then(|task| Some(task.pod()?.to_string())),
+                pod: task.and_then(|task| Some(task.pod()?.to_string())),
                 refused: opened.refused.map(|denied| denied.to_string()),
             });
         })

@@ -138,6 +138,7 @@ fn assigned(cgroup: u64, version: u64) -> AssignedTask {
             version: Version::new(version).unwrap(),
         },
         size: u32::try_from(value(cgroup, version).len()).unwrap(),
+        is_written: false,
         name: format!("secret-{cgroup}").parse().unwrap(),
         target: target.parse().unwrap(),
         uid,

@@ -28,6 +28,8 @@ pub struct ShownFile {
     /// The secret and the version whose bytes the file holds.
     pub value: ValueKey,
     pub size: u32,
+    /// For `user.keyhole.written`.
+    pub is_written: bool,
     /// The secret's name, for `user.keyhole.secret` and the audit log.
     pub secret: SecretName,
     /// The path below the mount point.
@@ -74,6 +76,7 @@ impl ShownFile {
             grant: grant.id,
             value: grant.value,
             size: grant.size,
+            is_written: grant.is_written,
             secret: grant.name.clone(),
             target: grant.target.clone(),
             uid: grant.uid,
@@ -112,7 +115,8 @@ impl ShownFile {
         }
     }
 
-    /// Whether both values describe the same file. Only the time `shown` may differ.
+    /// Whether both values describe the same file. Only the time `shown` may differ, and `is_written`,
+    /// which a node of an earlier release has not recorded.
     pub(crate) fn is_same(&self, other: &Self) -> bool {
         let Self {
             ino,
@@ -121,6 +125,7 @@ impl ShownFile {
             grant,
             value,
             size,
+            is_written: _,
             secret,
             target,
             uid,

@@ -1,4 +1,4 @@
-//! The extended attributes of a file: the name and version of its secret.
+//! The extended attributes of a file: the name and version of its secret, and where its value comes from.
 //!
 //! Invariant: only the file's own task sees these attributes. For all other callers the file has
 //! none, even if they reach the file through `/proc/PID/fd`.
@@ -9,6 +9,8 @@ use crate::{Denial, ShownFile};
 pub const XATTR_VERSION: &str = "user.keyhole.version";
 /// Name of the attribute that holds the secret's name.
 pub const XATTR_SECRET: &str = "user.keyhole.secret";
+/// Name of the attribute that marks a value which no template has rendered. The launcher asks for it.
+const XATTR_WRITTEN: &str = "user.keyhole.written";
 
 /// The answer to getxattr(2) and listxattr(2).
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -38,12 +40,16 @@ pub(crate) fn value(file: &ShownFile, name: &[u8]) -> Option<Vec<u8>> {
         Some(file.value.version.to_string().into_bytes())
     } else if name == XATTR_SECRET.as_bytes() {
         Some(file.secret.as_str().as_bytes().to_vec())
+    } else if name == XATTR_WRITTEN.as_bytes() && file.is_written {
+        Some(b"1".to_vec())
     } else {
         None
     }
 }
 
-/// The names of all attributes, each followed by a NUL byte.
-pub(crate) fn names() -> Vec<u8> {
-    [XATTR_SECRET, XATTR_VERSION].iter().flat_map(|name| name.bytes().chain([0])).collect()
+/// The names of a file's attributes, each followed by a NUL byte.
+pub(crate) fn names(file: &ShownFile) -> Vec<u8> {
+    let names = [XATTR_SECRET, XATTR_VERSION, XATTR_WRITTEN].map(str::as_bytes);
+    let present = names.into_iter().filter(|name| value(file, name).is_some());
+    present.flat_map(|name| [name, b"\0"].concat()).collect()
 }

@@ -11,7 +11,7 @@ use std::path::PathBuf;
 use std::process::Stdio;
 use std::time::Duration;
 
-use tokio::io::{AsyncBufReadExt, AsyncWriteExt, BufReader, Lines};
+use tokio::io::{AsyncBufReadExt, AsyncRead, AsyncWriteExt, BufReader, Split};
 use tokio::process::{Child, ChildStderr, ChildStdin, ChildStdout, Command};
 use zeroize::Zeroizing;
 
@@ -49,26 +49,6 @@ impl ClientProgram {
             .ok_or_else(|| self.not_installed())
     }
 
-    fn spawn(
-        &self,
-        arguments: &[OsString],
-        variables: &[(&str, OsString)],
-    ) -> Result<Child, Failure> {
-        let name = self.installed_name()?;
-        Command::new(name)
-            .args(arguments)
-            .env_clear()
-            .env("LC_ALL", "C")
-            .env("PATH", std::env::var_os("PATH").unwrap_or_default())
-            .envs(variables.iter().map(|(name, value)| (name, value)))
-            .kill_on_drop(true)
-            .stdin(Stdio::piped())
-            .stdout(Stdio::piped())
-            .stderr(Stdio::piped())
-            .spawn()
-            .map_err(|error| Failure::new(format!("cannot start {name}: {error}")))
-    }
-
     fn not_installed(&self) -> Failure {
         Failure::new(format!("{} is not installed: install {}", self.names[0], self.package))
     }
@@ -82,14 +62,32 @@ enum Until {
     EndMarker,
 }
 
+/// The lines that a client prints. They can have any bytes, such as the name that another client
+/// has given itself.
+struct OutputLines<R>(Split<BufReader<R>>);
+
+impl<R: AsyncRead + Unpin> OutputLines<R> {
+    fn new(pipe: R) -> Self {
+        Self(BufReader::new(pipe).split(b'\n'))
+    }
+
+    /// `None` once the client has exited.
+    async fn next(&mut self) -> Option<String> {
+        let line = self.0.next_segment().await.ok()??;
+        Some(String::from_utf8_lossy(line.trim_suffix(b"\r")).into_owned())
+    }
+}
+
 /// A running client program. It is killed when this is dropped.
 pub(super) struct ClientProcess {
     program: &'static ClientProgram,
+    /// The one of its names that is installed.
+    name: &'static str,
     /// The server's name and address, for messages.
     description: String,
     stdin: ChildStdin,
-    answers: Lines<BufReader<ChildStdout>>,
-    errors: Lines<BufReader<ChildStderr>>,
+    answers: OutputLines<ChildStdout>,
+    errors: OutputLines<ChildStderr>,
     child: Child,
 }
 
@@ -102,15 +100,27 @@ impl ClientProcess {
         arguments: &[OsString],
         variables: &[(&str, OsString)],
     ) -> Result<Self, Failure> {
-        let mut child = program.spawn(arguments, variables)?;
-        let name = program.names[0];
+        let name = program.installed_name()?;
+        let mut child = Command::new(name)
+            .args(arguments)
+            .env_clear()
+            .env("LC_ALL", "C")
+            .env("PATH", std::env::var_os("PATH").unwrap_or_default())
+            .envs(variables.iter().map(|(name, value)| (name, value)))
+            .kill_on_drop(true)
+            .stdin(Stdio::piped())
+            .stdout(Stdio::piped())
+            .stderr(Stdio::piped())
+            .spawn()
+            .map_err(|error| Failure::new(format!("cannot start {name}: {error}")))?;
         let no_pipe = || Failure::new(format!("cannot start {name}: it has no pipes"));
         Ok(Self {
             program,
+            name,
             description: format!("{} at {host}", program.server),
             stdin: child.stdin.take().ok_or_else(no_pipe)?,
-            answers: BufReader::new(child.stdout.take().ok_or_else(no_pipe)?).lines(),
-            errors: BufReader::new(child.stderr.take().ok_or_else(no_pipe)?).lines(),
+            answers: OutputLines::new(child.stdout.take().ok_or_else(no_pipe)?),
+            errors: OutputLines::new(child.stderr.take().ok_or_else(no_pipe)?),
             child,
         })
     }
@@ -160,26 +170,26 @@ impl ClientProcess {
         loop {
             tokio::select! {
                 biased;
-                Ok(Some(error)) = self.errors.next_line() => {
+                Some(error) = self.errors.next() => {
                     // redis-cli does not exit if it cannot connect.
                     if error.starts_with("Could not ") || error.starts_with("Invalid CA") || error.starts_with("Error:") {
                         return Err(Failure::diagnose(format!("{}: the connection failed", self.description), error.as_bytes()));
                     }
                     errors.push(error);
                 }
-                line = self.answers.next_line() => match line {
-                    Ok(Some(line)) if line.trim_matches('"') == END_MARKER => return Ok(answer),
-                    Ok(Some(line)) if line.is_empty() => {}
-                    Ok(Some(line)) if until == Until::FirstLine => return Ok(vec![line]),
-                    Ok(Some(line)) => answer.push(line),
-                    _ => break,
+                line = self.answers.next() => match line {
+                    Some(line) if line.trim_matches('"') == END_MARKER => return Ok(answer),
+                    Some(line) if line.is_empty() => {}
+                    Some(line) if until == Until::FirstLine => return Ok(vec![line]),
+                    Some(line) => answer.push(line),
+                    None => break,
                 },
             }
         }
-        while let Ok(Some(error)) = self.errors.next_line().await {
+        while let Some(error) = self.errors.next().await {
             errors.push(error);
         }
-        let mut context = format!("{}: {} failed", self.description, self.program.names[0]);
+        let mut context = format!("{}: {} failed", self.description, self.name);
         if let Ok(status) = self.child.wait().await {
             context += &format!(" ({status})");
         }

@@ -37,8 +37,7 @@ const BEGIN: &str = "SET SESSION wait_timeout = 10;
 SELECT GET_LOCK('keyhole rotation', 5);";
 
 /// Keyhole 0.2 knows only the first table, and writes its rows without the names of their columns.
-pub(super) const CREATE_TABLES: &str = "CREATE DATABASE IF NOT EXISTS keyhole;
-CREATE TABLE IF NOT EXISTS keyhole.rotation (
+pub(super) const CREATE_TABLES: &str = "CREATE TABLE IF NOT EXISTS keyhole.rotation (
     role VARCHAR(200) CHARACTER SET ascii COLLATE ascii_bin PRIMARY KEY,
     run VARCHAR(64) CHARACTER SET ascii COLLATE ascii_bin NOT NULL);
 CREATE TABLE IF NOT EXISTS keyhole.owner (
@@ -60,8 +59,9 @@ FROM information_schema.PLUGINS WHERE PLUGIN_TYPE = 'PASSWORD VALIDATION' AND PL
 const PASSWORD_PLUGINS: [&str; 5] =
     ["mysql_native_password", "caching_sha2_password", "sha256_password", "ed25519", "parsec"];
 
+/// A client can send the attribute twice.
 const PROGRAM_NAME_QUERY: &str = "(SELECT ATTR_VALUE FROM performance_schema.session_connect_attrs
-    WHERE PROCESSLIST_ID = ID AND ATTR_NAME = 'program_name')";
+    WHERE PROCESSLIST_ID = ID AND ATTR_NAME = 'program_name' LIMIT 1)";
 
 pub(super) struct Mysql {
     client: ClientProcess,
@@ -149,6 +149,10 @@ fn tls_lines(settings: &Settings) -> String {
     for (key, value) in tls_options(settings) {
         let prefix = if key == "ssl-mode" { "loose-" } else { "" };
         lines += &format!("{prefix}{key}={value}\n");
+    }
+    if settings.sslmode == Some(SslMode::Disable) {
+        // Without TLS, Oracle's client needs the server's key for the default way to log in.
+        lines += "loose-get-server-public-key=1\n";
     }
     lines
 }
@@ -241,10 +245,7 @@ impl Mysql {
 
     fn sessions_query(&self, role: &str) -> String {
         let program = if self.can_read_statistics { PROGRAM_NAME_QUERY } else { "NULL" };
-        // A login that is about to fail already has its user's name.
-        format!(
-            "SELECT ID, HOST, {program} FROM information_schema.PROCESSLIST WHERE USER = '{role}' AND COMMAND <> 'Connect'"
-        )
+        select_from_sessions(&format!("ID, HOST, {program}"), role)
     }
 
     async fn accounts(&mut self, role: &str) -> Result<Vec<Account>, Failure> {
@@ -322,6 +323,13 @@ impl Mysql {
             }
         }))
     }
+}
+
+fn select_from_sessions(columns: &str, role: &str) -> String {
+    // A login that is about to fail already has its user's name.
+    format!(
+        "SELECT {columns} FROM information_schema.PROCESSLIST WHERE USER = '{role}' AND COMMAND <> 'Connect'"
+    )
 }
 
 /// Whether the output of `SHOW GRANTS` includes `privilege` on `scope`.
@@ -416,7 +424,8 @@ impl Server for Mysql {
         if lock_reply != ["1"] {
             return Err(Failure::new("another rotation is changing users: try again"));
         }
-        self.client.query(CREATE_TABLES).await.map(drop)
+        let create = format!("CREATE DATABASE IF NOT EXISTS keyhole;\n{CREATE_TABLES}");
+        self.client.query(&create).await.map(drop)
     }
 
     async fn roles(&mut self) -> Result<Vec<Role>, Failure> {
@@ -552,14 +561,26 @@ WHERE USER = SUBSTRING_INDEX(USER(), '@', 1) AND INFO LIKE 'SELECT SLEEP(%';";
     }
 
     async fn close_sessions(&mut self, role: &str) -> Result<(), Failure> {
-        let sessions = self.sessions(role).await?;
-        let kill: String =
-            sessions.iter().map(|session| format!("KILL {};\n", session.id)).collect();
+        let ids = self.client.query(&format!("{};", select_from_sessions("ID", role))).await?;
+        if ids.is_empty() {
+            return Ok(());
+        }
+        let kill: String = ids.iter().map(|id| format!("KILL {id};\n")).collect();
         // The client exits at the first error, so use a separate one.
         let mut client = Self::open(&self.settings, &self.address).await?;
         match client.query(&kill).await {
             // The session has just closed. The caller polls again and finds the rest.
             Err(failure) if failure.diagnosis == Some(Diagnosis::NO_SUCH_SESSION) => Ok(()),
+            Err(failure) if failure.diagnosis == Some(Diagnosis::FOREIGN_SESSION) => {
+                let privilege =
+                    if self.is_mariadb { "CONNECTION ADMIN" } else { "CONNECTION_ADMIN" };
+                Err(Failure::new(format!(
+                    "the rotator's user needs {privilege} to close the sessions of {role}; \
+                     close them as an administrator, on RDS with CALL mysql.rds_kill(ID), and on \
+                     Azure with CALL mysql.az_kill(ID); their ids are {}",
+                    ids.join(", ")
+                )))
+            }
             killed => killed.map(drop),
         }
     }

@@ -51,12 +51,13 @@ const MARK_REGEX: &str = "(?:keyhole secret ([^ ]+) )?keyhole run ([0-9A-Za-z-]+
 
 /// Disables the server's timeouts, which would abort a watch; older servers do not have all of
 /// them. Backups and subscriptions do not count as replicas, because nobody can log in to them.
+/// Without `pg_read_all_stats`, a replica shows neither its address nor its `backend_type`.
 const INFO_QUERY: &str = "SET statement_timeout = 0; SET standard_conforming_strings = on; SET client_min_messages = error;
 SELECT count(set_config(name, '0', false)) FROM pg_settings
     WHERE name IN ('transaction_timeout', 'idle_session_timeout') \\gset
 SELECT session_user, pg_is_in_recovery(), current_setting('port'), :VERSION_NUM, (
-    SELECT string_agg(coalesce(host(client_addr), 'this machine'), ',') FROM pg_stat_activity
-    WHERE backend_type = 'walsender' AND datid IS NULL
+    SELECT string_agg(coalesce(host(client_addr), CASE client_port WHEN -1 THEN 'this machine' END, 'a hidden address'), ',')
+    FROM pg_stat_activity WHERE pid IN (SELECT pid FROM pg_stat_replication) AND datid IS NULL
         AND application_name NOT IN ('pg_basebackup', 'pg_receivewal', 'barman_receive_wal'));";
 
 pub(super) struct Postgres {

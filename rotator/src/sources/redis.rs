@@ -10,7 +10,8 @@
 //! `redis-cli` reconnects without logging in, so the user `default` must not be allowed to change
 //! the ACL.
 //!
-//! Invariant: the server is sent only the hash of a password.
+//! Invariants: the server is sent only the hash of a password. It is never sent `CONFIG REWRITE`, which
+//! repeats included users and modules in `redis.conf`, so that the next start fails.
 
 use std::ffi::OsString;
 use std::fmt::Write as _;
@@ -25,7 +26,7 @@ use super::failure::Failure;
 use super::login::Login;
 use super::server::{ClusterNode, LoginChange, MarkedSession, Role, Server, ServerInfo, Session};
 use super::settings::{Address, Settings, SslMode};
-use crate::contract::{PRESENCE_TIME, RunNumber};
+use crate::contract::{CredentialList, PRESENCE_TIME, RunNumber};
 
 static REDIS: ClientProgram = ClientProgram {
     names: &["redis-cli", "valkey-cli"],
@@ -39,8 +40,15 @@ const DEFAULT_PORT: u16 = 6379;
 /// The name prefix of the user that stores a role's run number.
 const MARK_USER_PREFIX: &str = "keyhole-run-";
 
-/// The prefix of that user's key pattern with the secret's name.
+/// A disabled user that exists only in memory, for as long as the last `ACL SAVE` has failed.
+const UNSAVED_USER: &str = "keyhole-unsaved";
+
+/// The prefix of the key pattern in a role's mark with the secret's name.
 const SECRET_PATTERN_PREFIX: &str = "~secret:";
+
+/// Releases before 0.8 have run `CONFIG REWRITE` on a server without an `aclfile`.
+const CHECK_CONFIGURATION: &str = "check redis.conf for repeated user and loadmodule lines before the \
+    next restart; see 'Add an aclfile' in docs/reference/rotator.md";
 
 /// The most `CLIENT LIST` lines to read in one batch.
 const MAX_BATCH_LINES: usize = 5000;
@@ -50,6 +58,7 @@ const MAX_BATCH_SAMPLES: usize = 1000;
 pub(super) struct Redis {
     client: ClientProcess,
     settings: Settings,
+    address: Address,
     /// The number of clients in the last sample, and how long that sample took.
     clients: usize,
     round_trip: Duration,
@@ -110,8 +119,9 @@ fn quoted(text: &str) -> Zeroizing<String> {
 
 /// Fails if `line` is an error reply.
 fn check_reply(line: &str) -> Result<(), Failure> {
-    match line.split_once("(error) ") {
-        Some((_, error)) => Err(Failure::diagnose("Redis returned an error", error.as_bytes())),
+    // Elsewhere in a line, this may be the name of a client.
+    match line.strip_prefix("(error) ") {
+        Some(error) => Err(Failure::diagnose("Redis returned an error", error.as_bytes())),
         None => Ok(()),
     }
 }
@@ -123,24 +133,13 @@ async fn query(client: &mut ClientProcess, commands: &str) -> Result<Vec<String>
     Ok(answer)
 }
 
-/// Persists the ACL. Otherwise a restart of the server would bring the old passwords back.
-async fn save_acl(client: &mut ClientProcess) -> Result<(), Failure> {
-    // With an ACL file, CONFIG REWRITE succeeds and writes no users.
-    let answer = client.query("ACL SAVE").await?.concat();
-    if !answer.contains("not configured to use an ACL file") {
-        return check_reply(&answer).map_err(|failure| {
-            Failure::new(format!(
-                "the server cannot save its aclfile, and would forget a new password at its next start: let it write \
-                 to the file's directory ({failure})"
-            ))
-        });
+/// Splits a line of the answer to `CLIENT LIST`. Some versions of redis-cli print the list as one
+/// quoted text, in which a client's name has its backslashes doubled.
+fn split_clients(line: &str) -> Vec<String> {
+    if !line.starts_with('"') {
+        return vec![line.to_owned()];
     }
-    query(client, "CONFIG REWRITE").await.map(drop).map_err(|failure| {
-        Failure::new(format!(
-            "the server would forget the new password at its next start: set aclfile in redis.conf, or allow the \
-             rotator's user +config|rewrite ({failure})"
-        ))
-    })
+    line.replace(r"\\", r"\x5c").split(r"\n").map(str::to_owned).collect()
 }
 
 /// The contents of the administrator's file.
@@ -265,13 +264,19 @@ pub(super) fn parse_session(line: &str, role: &str) -> Option<Session> {
 }
 
 impl Redis {
+    fn no_acl_file(&self) -> String {
+        format!(
+            "Redis at {} has no aclfile, so it cannot keep a new password; move its users to one, and \
+             {CHECK_CONFIGURATION}",
+            self.address
+        )
+    }
+
     /// Lists the clients several times. `redis-cli` repeats a command that begins with a number.
     async fn list_clients(&mut self, times: usize) -> Result<Vec<String>, Failure> {
         let started = Instant::now();
         let list = query(&mut self.client, &format!("{times} CLIENT LIST")).await?;
-        // Some versions of redis-cli print the list as one quoted text.
-        let lines: Vec<_> =
-            list.iter().flat_map(|line| line.split("\\n")).map(str::to_owned).collect();
+        let lines: Vec<_> = list.iter().flat_map(|line| split_clients(line)).collect();
         self.clients = lines.len() / times;
         self.round_trip = started.elapsed() / u32::try_from(times).unwrap_or(u32::MAX);
         Ok(lines)
@@ -335,8 +340,13 @@ impl Server for Redis {
         let mut client = connect(settings, &address, &admin.login).await?;
         // Every later query needs PING for its end marker.
         check_reply(&client.query_line("PING").await?)?;
-        let mut server =
-            Self { client, settings: settings.clone(), clients: 1, round_trip: Duration::ZERO };
+        let mut server = Self {
+            client,
+            settings: settings.clone(),
+            address,
+            clients: 1,
+            round_trip: Duration::ZERO,
+        };
         let clients = server.list_clients(1).await?;
         // A monitor has the flag of a replica too, in some versions.
         let with_flag = |flag| {
@@ -359,8 +369,6 @@ impl Server for Redis {
     }
 
     async fn lock(&mut self) -> Result<(), Failure> {
-        // Change nothing on a server that cannot persist its ACL.
-        save_acl(&mut self.client).await?;
         let name = format!("keyhole-changes-{}", self.settings.name);
         let reply =
             query(&mut self.client, &format!("CLIENT SETNAME {name}\nCLIENT ID")).await?.concat();
@@ -402,8 +410,60 @@ impl Server for Redis {
         query(&mut self.client, &format!("ACL SETUSER {role} {login}")).await.map(drop)
     }
 
+    async fn save(&mut self) -> Result<(), Failure> {
+        query(&mut self.client, &format!("ACL DELUSER {UNSAVED_USER}")).await?;
+        let answer = self.client.query("ACL SAVE").await?.concat();
+        if check_reply(&answer).is_err() {
+            query(&mut self.client, &format!("ACL SETUSER {UNSAVED_USER}")).await?;
+        }
+        if answer.contains("not configured to use an ACL file") {
+            return Err(Failure::new(self.no_acl_file()));
+        }
+        check_reply(&answer).map_err(|failure| {
+            Failure::new(format!(
+                "Redis at {} cannot save its aclfile: let it write to the file's directory ({failure})",
+                self.address
+            ))
+        })
+    }
+
+    async fn report_storage(
+        &mut self,
+        may_save: bool,
+        listed: &mut CredentialList,
+    ) -> Result<(), Failure> {
+        let answer = self.client.query("CONFIG GET aclfile").await?.concat();
+        if answer.ends_with(r#"2) """#) {
+            listed.problems.push(self.no_acl_file());
+            return Ok(());
+        }
+        if answer.starts_with("(error) NOPERM") {
+            listed.reminders.push(format!(
+                "the rotator cannot see whether Redis at {} has an aclfile, which it needs; give its \
+                 user +config|get in place of +config|rewrite; without an aclfile, {CHECK_CONFIGURATION}",
+                self.address
+            ));
+        }
+
+        let users = query(&mut self.client, "ACL USERS").await?;
+        if users.iter().any(|line| line.ends_with(&format!("\"{UNSAVED_USER}\""))) {
+            let reason = if may_save {
+                self.save().await.err().map(|failure| failure.to_string())
+            } else {
+                Some("the running rotator keeps trying".to_owned())
+            };
+            listed.problems.extend(reason.map(|reason| {
+                format!(
+                    "Redis at {} has not saved its users, so a restart may bring a revoked password \
+                     back: {reason}",
+                    self.address
+                )
+            }));
+        }
+        Ok(())
+    }
+
     async fn commit(&mut self) -> Result<(), Failure> {
-        save_acl(&mut self.client).await?;
         query(&mut self.client, "CLIENT SETNAME \"\"").await.map(drop)
     }
 
@@ -540,5 +600,11 @@ mod tests {
         let local =
             parse_session("id=3 addr=/run/redis.sock:0 name=x user=shop_a", "shop_a").unwrap();
         assert_eq!((local.from.as_str(), local.program.as_str()), ("local", "x"));
+    }
+
+    #[test]
+    fn the_name_of_a_client_does_not_end_its_line() {
+        assert_eq!(split_clients(r"id=3 name=a\nb user=x").len(), 1);
+        assert_eq!(split_clients(r#""id=3 name=a\\nb user=x\nid=4 name= user=x""#).len(), 2);
     }
 }

@@ -152,6 +152,7 @@ mod tests {
     fn a_password_that_the_managers_cannot_know_is_replaced_only_after_a_leak() {
         let chosen = |run_of_b: &str, now| {
             let request = MakeRequest {
+                check: false,
                 run: "7-9".parse().unwrap(),
                 keep: vec!["a".into()],
                 known: vec![],

@@ -11,7 +11,7 @@ use tokio::net::{TcpStream, UnixStream};
 use super::failure::Failure;
 use super::login::{Login, Password};
 use super::settings::{Address, Settings};
-use crate::contract::RunNumber;
+use crate::contract::{CredentialList, RunNumber};
 
 /// How long a server that has failed may take to accept or refuse a connection.
 const PROBE_TIMEOUT: Duration = Duration::from_secs(1);
@@ -140,7 +140,22 @@ pub(super) trait Server: Sized {
         login: LoginChange<'_>,
     ) -> Result<(), Failure>;
 
-    /// Makes the changes durable, and releases the lock.
+    /// Writes the users to a file, if the server would otherwise forget changes at its next start.
+    async fn save(&mut self) -> Result<(), Failure> {
+        Ok(())
+    }
+
+    /// Adds what would keep [`Self::save`] from working, as far as that shows without writing, and
+    /// what it has left unsaved. With `may_save`, it tries that again.
+    async fn report_storage(
+        &mut self,
+        _may_save: bool,
+        _listed: &mut CredentialList,
+    ) -> Result<(), Failure> {
+        Ok(())
+    }
+
+    /// Completes the changes, and releases the lock.
     async fn commit(&mut self) -> Result<(), Failure>;
 
     async fn sessions(&mut self, role: &str) -> Result<Vec<Session>, Failure>;

@@ -71,23 +71,42 @@ pub(super) async fn make<S: Server>(request: MakeRequest) -> Result<NewCredentia
         .filter(|name| request.now && *name != role && !request.keep.contains(name))
         .collect();
 
+    // A password that a restart would take away is better only than one that has leaked.
+    let must_last = !request.check && !request.now;
+    if must_last {
+        for connected in &mut targets {
+            connected.server.save().await?;
+        }
+    }
+
     let password = Password::random()?;
     for connected in targets {
         for other in &roles_to_revoke {
             connected.server.change(other, &request.run, LoginChange::Revoke).await?;
         }
         connected.server.change(role, &request.run, LoginChange::SetPassword(&password)).await?;
+        if must_last {
+            connected.server.save().await?;
+        } else if request.now {
+            // A failure is reported later, when the leaked credential is revoked.
+            let _ = connected.server.save().await;
+        }
         connected.server.commit().await?;
     }
+    let mut warnings = Vec::new();
     if request.now {
-        for role in roles_to_revoke.into_iter().chain([role]) {
+        for other in roles_to_revoke {
             // A failure is reported later, when the leaked credential is revoked.
-            let _ = close_everywhere(&mut servers, role).await;
+            let _ = close_everywhere(&mut servers, other).await;
+        }
+        // Later, nothing tells these sessions from those of the new password.
+        if let Err(failure) = close_everywhere(&mut servers, role).await {
+            warnings.push(format!("{MAY_STILL_ACCEPT} of {role} in an older session: {failure}"));
         }
     }
 
     let value = secret_value::<S>(&settings, &Login::new(role, &password))?;
-    Ok(NewCredential { id: role.clone(), value, expires: None })
+    Ok(NewCredential { id: role.clone(), value, expires: None, warnings })
 }
 
 pub(super) fn secret_value<S: Server>(
@@ -257,19 +276,28 @@ pub(super) async fn end<S: Server>(request: EndRequest) -> Result<EndAnswer, Fai
     let mut targets = servers.with_own_users()?;
     let roles = lock(&mut targets).await?;
     roles::reject_stale_run(&request.run, &roles.concat())?;
+    let mut answer = EndAnswer::default();
     for (connected, roles) in targets.into_iter().zip(roles) {
         // Somebody may have removed the role. Then it cannot log in either.
         if let Some(role) = roles.iter().find(|role| role.name == request.id) {
             roles::require_owned(role, &settings, std::slice::from_ref(&request.id))?;
             connected.server.change(&request.id, &request.run, LoginChange::Revoke).await?;
         }
+        if !request.check
+            && let Err(failure) = connected.server.save().await
+        {
+            answer.warnings.push(format!(
+                "{MAY_STILL_ACCEPT} after its next start, and would then forget the new one: {failure}"
+            ));
+        }
         connected.server.commit().await?;
     }
 
-    let mut answer = EndAnswer::default();
     if request.now {
         wait_for_replicas(&mut servers, &request.id, &mut answer.warnings).await;
-        answer.closed = close_everywhere(&mut servers, &request.id).await?;
+        answer.closed = close_everywhere(&mut servers, &request.id).await.map_err(|failure| {
+            Failure::new(format!("{} can no longer log in, but {failure}", request.id))
+        })?;
     }
 
     if request.now || !S::USERS_REPLICATE {
@@ -339,13 +367,13 @@ async fn close_all(server: &mut impl Server, role: &str) -> Result<u64, Failure>
     let mut last_seen = started;
     while last_seen.elapsed() < QUIET_DELAY {
         if started.elapsed() > CLOSE_TIMEOUT {
-            return Err(Failure::new(format!(
-                "{role} can no longer log in, but its open sessions could not be closed"
-            )));
+            return Err(Failure::new(format!("the open sessions of {role} could not be closed")));
         }
-        let open = server.sessions(role).await?;
+        let open = server.sessions(role).await;
+        // The list has names that clients choose, so closing them must not depend on it.
+        server.close_sessions(role).await?;
+        let open = open?;
         if !open.is_empty() {
-            server.close_sessions(role).await?;
             last_seen = Instant::now();
         }
         closed.extend(open.into_iter().map(|session| session.id));
@@ -362,6 +390,7 @@ pub(super) async fn list<S: Server>(request: ListRequest) -> Result<CredentialLi
         let roles = connected.server.roles().await?;
         roles::require_all(&roles, &settings, &connected.info.administrator)?;
         roles.iter().try_for_each(|role| roles::require_owned(role, &settings, &request.known))?;
+        connected.server.report_storage(request.may_save, &mut listed).await?;
         if let Some(role) = &settings.old_role
             && let Some(login) = connected.server.old_login(role).await?
         {
@@ -419,6 +448,7 @@ pub(super) async fn adopt<S: Server>(request: AdoptRequest) -> Result<EmptyAnswe
         for role in roles.iter().filter(|role| !roles::is_owned(role, &settings, &request.known)) {
             connected.server.change(&role.name, &RunNumber::adopted(), LoginChange::Keep).await?;
         }
+        connected.server.save().await?;
         connected.server.commit().await?;
     }
     Ok(EmptyAnswer {})

@@ -168,8 +168,8 @@ impl StoreWalk {
                 empty.push(secret);
                 continue;
             }
-            let secret: SecretName = secret.parse().map_err(|error| {
-                sanitize(&format!("{secret}: {error}; rename it in the external store"))
+            let secret = secret.parse::<SecretName>().map_err(|error| {
+                sanitize(&format!("{}; rename it at its source", error.quoting(&secret)))
             })?;
             if size > MAX_SECRET_BYTES {
                 return Err(format!(

@@ -123,6 +123,8 @@ pub(super) struct SecretWorker<M, S> {
     proof: LoginProof,
     /// Set if a server accepted a wrong password at the last rotation.
     unprotected: Option<String>,
+    /// What the source has said about the last credential that it created.
+    create_warnings: Vec<String>,
     /// Keyed by credential id.
     watches: BTreeMap<String, LoginWatch>,
     /// The problem that was reported last, and when.
@@ -163,6 +165,7 @@ impl<M: Managers, S: Sources> SecretWorker<M, S> {
             delivered: None,
             proof: LoginProof::default(),
             unprotected: None,
+            create_warnings: Vec::new(),
             watches: BTreeMap::new(),
             reported: None,
             problems: Vec::new(),
@@ -378,6 +381,7 @@ impl<M: Managers, S: Sources> SecretWorker<M, S> {
         let request = ListRequest {
             known: ids,
             try_wrong_password: false,
+            may_save: true,
             settings: self.section.settings.clone(),
         };
         let listed = match self.call_source(&request).await {
@@ -575,9 +579,10 @@ impl<M: Managers, S: Sources> SecretWorker<M, S> {
             keep: reply.keep,
             known: reply.known,
             now: is_leaked,
+            check: false,
             settings: settings.clone(),
         };
-        let NewCredential { id, value, expires } = self.call_source(&request).await?;
+        let NewCredential { id, value, expires, warnings } = self.call_source(&request).await?;
 
         let test = TestRequest { id, value, now: is_leaked, settings };
         if let Err(error) = self.call_source(&test).await {
@@ -589,9 +594,10 @@ impl<M: Managers, S: Sources> SecretWorker<M, S> {
         }
 
         let TestRequest { id, value, settings, .. } = test;
-        let created = NewCredential { id, value, expires };
+        let created = NewCredential { id, value, expires, warnings };
         let proof = LoginProof::before_delivery(&*self.sources, &self.section, &created.id).await;
         let version = self.managers.deliver(&self.name, &run, &created).await?;
+        self.create_warnings = created.warnings;
         self.proof = proof;
         self.proof.version = version;
         tracing::info!(secret = %self.name, version, credential = created.id, "created, tested and delivered a credential");
@@ -611,6 +617,7 @@ impl<M: Managers, S: Sources> SecretWorker<M, S> {
         let request = ListRequest {
             known,
             try_wrong_password: true,
+            may_save: false,
             settings: self.section.settings.clone(),
         };
         let listed = self.call_source(&request).await;

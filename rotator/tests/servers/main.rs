@@ -1,6 +1,9 @@
 //! The built-in sources, on real servers.
 #![expect(clippy::unwrap_used, clippy::expect_used, reason = "a test binary")]
 
+mod client_names;
+mod hosted;
+mod redis_files;
 mod server;
 mod setup;
 mod wrong_password;
@@ -10,8 +13,8 @@ use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::time::{Duration, Instant};
 
 use keyhole_rotator::contract::{
-    EndRequest, MakeRequest, MeetRequest, NewCredential, Presence, RunNumber, Settings,
-    SourceRequest, TestRequest, UsedBy, UsedRequest,
+    CredentialList, EndAnswer, EndRequest, ListRequest, MakeRequest, MeetRequest, NewCredential,
+    Presence, RunNumber, Settings, SourceRequest, TestRequest, UsedBy, UsedRequest,
 };
 use keyhole_rotator::source::{self, Error, SourcePaths};
 use keyhole_secmem::SecretBytes;
@@ -45,6 +48,7 @@ impl Source {
             keep,
             known: vec![],
             now: false,
+            check: false,
             settings: self.settings.clone(),
         })
         .await
@@ -63,9 +67,25 @@ impl Source {
 
     /// Returns the number of closed sessions.
     async fn end(&self, number: u32, id: &str, now: bool) -> Result<u64, Error> {
-        let request =
-            EndRequest { id: id.into(), run: run(number), now, settings: self.settings.clone() };
-        self.call(&request).await.map(|ended| ended.closed)
+        self.end_with_answer(number, id, now).await.map(|ended| ended.closed)
+    }
+
+    async fn end_with_answer(&self, number: u32, id: &str, now: bool) -> Result<EndAnswer, Error> {
+        let settings = self.settings.clone();
+        self.call(&EndRequest { id: id.into(), run: run(number), now, check: false, settings })
+            .await
+    }
+
+    async fn list(&self) -> CredentialList {
+        let settings = self.settings.clone();
+        self.call(&ListRequest {
+            known: Vec::new(),
+            try_wrong_password: false,
+            may_save: false,
+            settings,
+        })
+        .await
+        .unwrap()
     }
 }
 

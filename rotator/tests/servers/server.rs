@@ -5,7 +5,7 @@
 use std::fs;
 use std::io::{BufRead, BufReader, Write};
 use std::net::TcpStream;
-use std::os::unix::fs::{PermissionsExt, chown};
+use std::os::unix::fs::{MetadataExt, PermissionsExt, chown};
 use std::path::{Path, PathBuf};
 use std::process::{Child, Command, Output, Stdio};
 use std::sync::atomic::{AtomicU32, Ordering};
@@ -110,6 +110,15 @@ impl Server {
     }
 
     pub(crate) fn start_with(kind: Kind, options: &[&str]) -> Self {
+        Self::launch(kind, options, "aclfile")
+    }
+
+    /// Its `redis.conf` includes the file with the users.
+    pub(crate) fn start_redis_without_acl_file() -> Self {
+        Self::launch(Kind::Redis, &[], "include")
+    }
+
+    fn launch(kind: Kind, options: &[&str], redis_directive: &str) -> Self {
         let dir = tempfile::tempdir().unwrap();
         fs::set_permissions(dir.path(), fs::Permissions::from_mode(0o711)).unwrap();
         let server_dir = dir.path().join("server");
@@ -126,7 +135,7 @@ impl Server {
         let mut command = match kind {
             Kind::Postgres => postgres(&programs, &server_dir, &host),
             Kind::Mysql => mariadb(&server_dir, &host),
-            Kind::Redis => redis(&server_dir, &host),
+            Kind::Redis => redis(&server_dir, &host, redis_directive),
         };
         let mut child = command
             .args(options)
@@ -184,32 +193,36 @@ impl Server {
 
     /// Runs a script as the server's superuser.
     pub(crate) fn as_root(&self, script: &str) -> String {
+        let root = if self.kind == Kind::Postgres { "postgres" } else { "root" };
+        self.as_account(root, script).unwrap_or_else(|errors| panic!("{errors}"))
+    }
+
+    /// Runs a script through the server's socket. Returns its output, or its errors.
+    pub(crate) fn as_account(&self, user: &str, script: &str) -> Result<String, String> {
         let socket = self.dir.path().join("server");
         let mut command = match self.kind {
             Kind::Postgres => {
                 let mut command = as_user(self.kind, &self.programs.join("psql"));
                 command
-                    .args(["-XqAt", "-v", "ON_ERROR_STOP=1", "-d", "postgres", "-h"])
+                    .args(["-XqAt", "-v", "ON_ERROR_STOP=1", "-d", "postgres", "-U", user, "-h"])
                     .arg(socket);
                 command
             }
             Kind::Mysql => {
                 let mut command = Command::new("mariadb");
-                command
-                    .args(["--no-defaults", "-u", "root", "-N", "-S"])
-                    .arg(socket.join("socket"));
+                command.args(["--no-defaults", "-u", user, "-N", "-S"]).arg(socket.join("socket"));
                 command
             }
             Kind::Redis => {
                 let mut command = Command::new("redis-cli");
-                command.args(["-h", &self.host, "-e", "--no-auth-warning", "--user", "root", "-a"]);
+                command.args(["-h", &self.host, "-e", "--no-auth-warning", "--user", user, "-a"]);
                 command.arg(ADMIN_PASSWORD);
                 command
             }
         };
         let output = run_with_input(&mut command, script.as_bytes());
-        assert!(output.status.success(), "{}", String::from_utf8_lossy(&output.stderr));
-        String::from_utf8(output.stdout).unwrap()
+        let text = |bytes| String::from_utf8(bytes).unwrap();
+        if output.status.success() { Ok(text(output.stdout)) } else { Err(text(output.stderr)) }
     }
 
     /// All that the server has logged.
@@ -349,6 +362,12 @@ impl Session {
         line.trim_end().to_owned()
     }
 
+    /// Sends a command with an answer of one line.
+    pub(crate) fn ask(&mut self, command: &str) -> String {
+        writeln!(self.stdin, "{command}").unwrap();
+        self.answer()
+    }
+
     /// Whether the server still answers.
     pub(crate) fn works(&mut self) -> bool {
         let is_sent = self.stdin.write_all(self.probe.as_bytes()).is_ok();
@@ -403,23 +422,23 @@ fn mariadb(server_dir: &Path, host: &str) -> Command {
     command
 }
 
-fn redis(server_dir: &Path, host: &str) -> Command {
+/// `directive` is how `redis.conf` names the file with the users.
+fn redis(server_dir: &Path, host: &str, directive: &str) -> Command {
     let list = server_dir.join("users.acl");
-    let rights = "~keyhole:rotation +acl +client +multi +exec +watch +set +ping";
+    let rights = "+acl +client +ping +config|get";
     let users = format!(
         "user default off\nuser root on >{ADMIN_PASSWORD} ~* &* +@all\nuser keyhole on >{ADMIN_PASSWORD} {rights}\n\
-         user a off ~* +echo +get\nuser b off ~* +echo +get\n"
+         user a off ~* +echo +get +client\nuser b off ~* +echo +get\n"
     );
     fs::write(&list, users).unwrap();
-    // Redis replaces the file, and may not write to that of somebody else.
+    let configuration = server_dir.join("redis.conf");
+    fs::write(&configuration, format!("{directive} {}\n", list.display())).unwrap();
+    // Redis replaces these files, and may not write to those of somebody else.
     let owner = fs::metadata(server_dir).unwrap();
-    use std::os::unix::fs::MetadataExt;
-    chown(&list, Some(owner.uid()), Some(owner.gid())).unwrap();
+    for file in [&list, &configuration] {
+        chown(file, Some(owner.uid()), Some(owner.gid())).unwrap();
+    }
     let mut command = as_user(Kind::Redis, "/usr/bin/redis-server".as_ref());
-    command
-        .args(["--bind", host, "--save", "", "--aclfile"])
-        .arg(&list)
-        .arg("--dir")
-        .arg(server_dir);
+    command.arg(configuration).args(["--bind", host, "--save", "", "--dir"]).arg(server_dir);
     command
 }

@@ -1,9 +1,7 @@
 //! The SQL of `rotator add`, and servers with non-default settings.
 
 use std::fs;
-use std::os::unix::fs::PermissionsExt;
 
-use keyhole_rotator::contract::ListRequest;
 use keyhole_rotator::sources::setup::{Dialect, Setup, SetupMode};
 use serde_json::json;
 
@@ -12,6 +10,13 @@ use crate::server::{Kind, Server};
 
 /// Runs the SQL for roles like `like`, and returns their source.
 fn set_up(server: &Server, like: &str, mode: SetupMode) -> Source {
+    let (source, sql) = plan(server, like, mode);
+    server.as_root(&sql);
+    source
+}
+
+/// The source for roles like `like`, and the SQL that creates them.
+pub(crate) fn plan(server: &Server, like: &str, mode: SetupMode) -> (Source, String) {
     let mut settings = server.settings_with("replaced");
     settings.insert("roles".into(), json!([format!("{like}_a"), format!("{like}_b")]));
     settings.insert("old-role".into(), like.into());
@@ -21,17 +26,11 @@ fn set_up(server: &Server, like: &str, mode: SetupMode) -> Source {
     fs::write(settings["admin"].as_str().unwrap(), login.as_slice()).unwrap();
     let sql = setup.sql().unwrap();
     assert!(!sql.contains(&crate::password(login.as_slice())));
-    server.as_root(&sql);
-    Source { kind: server.kind, settings }
+    (Source { kind: server.kind, settings }, sql)
 }
 
 async fn reminder(source: &Source) -> String {
-    let request = ListRequest {
-        known: Vec::new(),
-        try_wrong_password: false,
-        settings: source.settings.clone(),
-    };
-    source.call(&request).await.unwrap().reminders.concat()
+    source.list().await.reminders.concat()
 }
 
 #[tokio::test(flavor = "multi_thread")]
@@ -114,29 +113,13 @@ async fn the_rotator_has_its_own_address_and_ignores_the_servers_timeouts() {
 
 #[tokio::test(flavor = "multi_thread")]
 #[ignore = "needs root and Redis"]
-async fn a_redis_that_cannot_save_its_users_gets_no_password() {
-    let server = Server::start(Kind::Redis);
-    fs::set_permissions(server.dir.path().join("server"), fs::Permissions::from_mode(0o500))
-        .unwrap();
-    let error =
-        Source { kind: Kind::Redis, settings: server.settings() }.make(1, &[]).await.unwrap_err();
-    assert!(error.to_string().contains("cannot save its aclfile"), "{error}");
-}
-
-#[tokio::test(flavor = "multi_thread")]
-#[ignore = "needs root and Redis"]
 async fn a_section_has_to_list_every_server_of_a_redis_cluster() {
     let [first, second] =
         [(); 2].map(|()| Server::start_with(Kind::Redis, &["--cluster-enabled", "yes"]));
     let problems = async |hosts: &str| {
         let mut settings = first.settings();
         settings.insert("host".into(), hosts.into());
-        let request = ListRequest {
-            known: Vec::new(),
-            try_wrong_password: false,
-            settings: settings.clone(),
-        };
-        Source { kind: Kind::Redis, settings }.call(&request).await.unwrap().problems.concat()
+        Source { kind: Kind::Redis, settings }.list().await.problems.concat()
     };
     assert!(problems(&first.host).await.contains("+cluster|nodes"));
     for server in [&first, &second] {

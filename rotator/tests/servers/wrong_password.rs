@@ -9,6 +9,7 @@ async fn is_unprotected(source: &Source) -> bool {
     let request = ListRequest {
         known: Vec::new(),
         try_wrong_password: true,
+        may_save: false,
         settings: source.settings.clone(),
     };
     source.call(&request).await.unwrap().unprotected.is_some()

@@ -6,7 +6,7 @@ use keyhole_launcher::env_file::{EnvDialect, parse};
 use keyhole_rotator::stores::walk::StoreWalk;
 
 pub(crate) fn env_file(bytes: &[u8]) {
-    let _any_result = parse(bytes, EnvDialect::Run);
+    let _any_results = [EnvDialect::Written, EnvDialect::Rendered].map(|run| parse(bytes, run));
     let literal = parse(bytes, EnvDialect::Literal);
     if let Ok(common) = parse(bytes, EnvDialect::Import) {
         let literal = literal.expect("--literal takes more files");

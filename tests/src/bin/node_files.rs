@@ -52,6 +52,7 @@ fn task(number: u8, path: &Path, cgroup: CgroupId) -> Task {
         service_id: None,
         kind: TaskKind::Cgroup(RegisteredCgroup { id: cgroup, path: path.to_owned(), own: false }),
         since: Timestamp(5),
+        login_uid: None,
     }
 }
 

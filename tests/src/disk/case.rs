@@ -97,7 +97,8 @@ pub fn block_on<T>(future: impl Future<Output = T>) -> T {
 /// The secrets of the manager with this operator socket.
 pub async fn list_secrets(socket: &Path) -> Result<Secrets, Status> {
     let operator = Operator::connect(socket).await?;
-    let list = operator.api().list_secrets(v1::ListRequest {}).await?.into_inner().secrets;
+    let list =
+        operator.api().list_secrets(v1::ListObjectsRequest::default()).await?.into_inner().secrets;
     Ok(list.into_iter().map(|secret| (secret.name, secret.current)).collect())
 }
 

@@ -160,7 +160,7 @@ fn queries_identify_the_operator_and_respect_scopes() {
     }
     wait_for_rows(
         cluster,
-        "audit unused",
+        "audit unused --since 0s",
         "{{.Service}} {{.Secret}}",
         &["api web-key", "web web-env"],
     );
@@ -172,7 +172,7 @@ fn queries_identify_the_operator_and_respect_scopes() {
         "{{.Version}} {{.Note}}",
         &["1 in web-env"],
     );
-    wait_for_rows(cluster, "audit unused", "{{.Service}} {{.Secret}}", &["api web-key"]);
+    wait_for_rows(cluster, "audit unused --since 0s", "{{.Service}} {{.Secret}}", &["api web-key"]);
     let exposed = ["payroll 1 web yes", "web-db 2 web yes", "web-env 2 web yes"];
     wait_for_rows(cluster, "audit exposed --service web", EXPOSED, &exposed);
 
@@ -244,7 +244,7 @@ fn incomplete_results_report_what_is_missing() {
         "{{.Service}}",
         &["web"],
     );
-    wait_for_rows(cluster, "audit unused --secret db", "{{.Secret}}", &[]);
+    wait_for_rows(cluster, "audit unused --since 0s --secret db", "{{.Secret}}", &[]);
     let watch = operator(cluster, "watch", "--role auditor --services api-*");
     for words in ["audit reads --secret db", "audit changes --secret db"] {
         assert!(watch(words).stderr.contains("services outside your scope"), "{words}");
@@ -385,7 +385,7 @@ fn secrets_that_reuse_a_name_are_distinguished() {
     cluster.ok(["secret", "rm", "pw"]);
     machine.secret("pw", "two");
     machine.service("web", &["pw"]);
-    wait_for_rows(cluster, "audit unused", "{{.Secret}}", &["pw"]);
+    wait_for_rows(cluster, "audit unused --since 0s", "{{.Secret}}", &["pw"]);
     machine.task("web").text(machine.secret_path("pw")).unwrap();
     let format = "{{.Version}} {{.Note}}";
     wait_for_rows(
@@ -462,10 +462,10 @@ fn a_grant_that_a_process_has_held_since_before_the_period_is_in_use() {
     .unwrap();
     machine.cluster.resume();
     machine.node.ok(["node", "status", "--wait"]);
-    assert_eq!(query(&machine.cluster, "audit unused", "{{.Secret}}").stdout, "");
+    assert_eq!(query(&machine.cluster, "audit unused --since 0s", "{{.Secret}}").stdout, "");
     task.exit();
     machine.wait_until("an unused grant", || {
-        query(&machine.cluster, "audit unused", "{{.Secret}}").stdout == "pw\n"
+        query(&machine.cluster, "audit unused --since 0s", "{{.Secret}}").stdout == "pw\n"
     });
 }
 
@@ -538,22 +538,36 @@ fn removed_files_and_damaged_lines_are_gaps_only_for_their_period() {
 #[test]
 #[ignore = "needs root"]
 fn events_record_the_sudo_user() {
-    let cluster = Cluster::start();
-    let create = cluster.command(["secret", "create", "pw", "-"]);
-    let mut command = std::process::Command::new("sh");
-    command.args(["-c", "printf 1234 > /proc/self/loginuid || exit 77; exec \"$@\"", "sh"]);
-    command.arg(create.get_program()).args(create.get_args());
-    command.envs(create.get_envs().filter_map(|(name, value)| Some((name, value?))));
-    match run(command, b"v").code {
-        77 => eprintln!("this kernel has no login uids, or they cannot be changed"),
-        code => {
-            assert_eq!(code, 0);
-            wait_for_rows(
-                &cluster,
-                "audit changes --actor 1234",
-                "{{.Actor}} {{.Change}}",
-                &["uid 1234 pw"],
-            );
-        }
+    let machine = Machine::start();
+    let cluster = &machine.cluster;
+    let as_user = |uid: &str, inner: std::process::Command| {
+        let mut command = std::process::Command::new("sh");
+        command.args(["-c", "printf $0 > /proc/self/loginuid || exit 77; exec \"$@\"", uid]);
+        command.arg(inner.get_program()).args(inner.get_args());
+        command.envs(inner.get_envs().filter_map(|(name, value)| Some((name, value?))));
+        run(command, b"v").code
+    };
+    match as_user("1234", cluster.command(["secret", "create", "pw", "-"])) {
+        77 => return eprintln!("this kernel has no login uids, or they cannot be changed"),
+        code => assert_eq!(code, 0),
     }
+    wait_for_rows(
+        cluster,
+        "audit changes --actor 1234",
+        "{{.Actor}} {{.Change}}",
+        &["uid 1234 pw"],
+    );
+
+    machine.secret("other", "v");
+    machine.service("web", &["pw", "other"]);
+    for uid in ["2001", "2002"] {
+        let cat = ["run", "--service", "web", "--", "cat", &machine.secret_path("pw")];
+        assert_eq!(as_user(uid, machine.node.command(cat)), 0);
+    }
+    let both = ["cat run by uid 2001", "cat run by uid 2002"];
+    wait_for_rows(cluster, "audit reads", "{{.Program}} {{.Note}}", &both);
+    wait_for_rows(cluster, "audit reads --actor 2002", "{{.Actor}}", &["uid 2002"]);
+    let exposed = "{{.Secret}} {{.Service}} {{.Because}} {{.StillInUse}}";
+    let read = ["pw web read it with keyhole run yes"];
+    wait_for_rows(cluster, "audit exposed --operator 2001", exposed, &read);
 }

@@ -220,7 +220,7 @@ fn services_enforce_the_grant_rules() {
         ("nothing", &["nothing", "not found"][..]),
         ("source=pw,target=../x", &["..", "x"]),
         ("source=pw,target=/etc/passwd", &["/etc/passwd", "/run/secrets"]),
-        ("source=pw,target=key", &["pw", "key", "conflict"]),
+        ("source=pw,target=key", &["conflict", "already has key", "--secret-rm key"]),
         ("source=pw,target=db", &["conflict", "db"]),
         ("source=pw,mode=1777", &["1777"]),
         ("source=pw,mode=9", &["9"]),

@@ -600,3 +600,36 @@ fn a_command_line_option_overrides_a_variable() {
     command.env("KEYHOLE_SECRET_LS_FORMAT", "from the variable");
     assert_eq!(run(command, b"").stdout, cluster.ok(["secret", "ls", "-q"]));
 }
+
+#[test]
+#[ignore = "needs root"]
+fn a_request_beyond_a_limit_leaves_no_trace() {
+    let cluster = keyhole_tests::Cluster::start();
+    cluster.ok_with(["secret", "create", "pw", "-"], b"v");
+    cluster.ok(["service", "create", "--any-node", "web"]);
+    let template = cluster.test_env().dir().join("template");
+    std::fs::write(&template, r#"{{ secret "pw" }}"#).unwrap();
+    let template = template.display();
+    let many = |item: &dyn Fn(usize) -> String| String::from_iter((0..1_001).map(item));
+    let changes = || cluster.ok("audit changes --actor 0 --format {{.Action}}".split(' '));
+    let before = changes();
+    let grants = many(&|number| format!(" --secret source=pw,target=t{number}"));
+    for (command, reason) in [
+        (format!("service create --any-node api{grants}"), "1001 grants"),
+        (
+            format!("service update web{}", grants.replace("--secret", "--secret-add")),
+            "1001 grants",
+        ),
+        (format!("service create api{}", many(&|number| format!(" --pods n/a{number}"))), "--pods"),
+        (
+            format!("secret apply --template{}", many(&|number| format!(" t{number}={template}"))),
+            "at most 1,000 templates",
+        ),
+        ("rotator ls --file /dev/zero".to_owned(), "larger than 16 MiB"),
+    ] {
+        let said = cluster.refused(command.split(' '));
+        assert!(said.contains(reason), "{said}");
+    }
+    assert_eq!(changes(), before);
+    assert!(cluster.refused(["secret", "create", "big", "/dev/zero"]).contains("more than 64 MiB"));
+}

@@ -1,9 +1,11 @@
 //! The command line: everyday commands, their output, and their answers to mistakes.
 
 mod ambiguous_names;
+mod compare;
 mod conventions;
 mod dev;
 mod everyday_commands;
+mod generate;
 mod invalid_input;
 mod leaked_versions;
 mod machine_errors;
@@ -17,4 +19,5 @@ mod service_file;
 mod side_effects;
 mod simultaneous_updates;
 pub(crate) mod terminal;
+mod unused;
 mod waits;

@@ -124,3 +124,34 @@ fn ciphertext_replaces_no_password() {
     }
     assert_eq!(cluster.ok(["secret", "ls", "--format={{.Name}} {{.Version}}"]), "PW 1\n");
 }
+
+#[test]
+#[ignore = "needs root"]
+fn a_refusal_gives_the_command_that_works() {
+    let cluster = Cluster::start();
+    let ok = |command: &str| cluster.ok(command.split(' '));
+    let refused = |command: &str| {
+        let output = cluster.keyhole(command.split(' '));
+        assert_ne!(output.code, 0, "{command}");
+        output.stderr
+    };
+    cluster.create_secrets(["old", "new"].map(str::to_owned), b"v");
+    ok("service create --any-node web --secret source=old,target=pw,uid=33");
+    let add = "service update web --secret-add source=new,target=pw";
+    assert!(
+        refused(add).contains("has old as the file pw; to replace that grant, add --secret-rm pw")
+    );
+    assert!(refused(add).contains("also add uid=33 to the new grant"));
+    ok(&format!("{add},uid=33 --secret-rm pw"));
+
+    let file = cluster.test_env().dir().join("ann.toml").display().to_string();
+    ok(&format!(
+        "operator create ann --role writer --secrets a* --services web --expiry 49h --out {file}"
+    ));
+    let said = refused("operator update ann --secrets a* --secrets b*");
+    let commands = "  keyhole operator rm ann\n  keyhole operator create ann --role writer --secrets 'a*' \
+                    --secrets 'b*' --services web --expiry 48h --out ann.toml\n";
+    assert!(said.ends_with(commands), "{said}");
+
+    assert!(refused("rotator add db --every 30").contains("30d for days"));
+}

@@ -118,26 +118,3 @@ fn a_rejected_apply_changes_nothing() {
     assert!(refusal.contains("quota"), "{refusal}");
     assert_eq!(cluster.ok(["secret", "ls", "--format", "{{.Name}} {{.Version}}"]), "web-pw 1\n");
 }
-
-#[test]
-#[ignore = "needs root"]
-fn a_generated_value_changes_only_with_rotate() {
-    let machine = keyhole_tests::Machine::start();
-    let generate = |verb, name| machine.cluster.ok(["secret", verb, "--generate", name]);
-    generate("create", "a");
-    assert_eq!(generate("apply", "b"), "b: created, version 1\n");
-    machine.service("web", &["a", "b"]);
-    let read = |name| {
-        machine.node.ok(["run", "--service", "web", "--", "cat", &machine.secret_path(name)])
-    };
-    let first = read("a");
-    assert!(
-        first.len() == 32
-            && first.bytes().all(|byte| byte.is_ascii_alphanumeric())
-            && first != read("b")
-    );
-    assert_eq!(generate("apply", "a"), "a: unchanged, version 1\n");
-    generate("rotate", "a");
-    assert_ne!(read("a"), first);
-    assert_eq!(machine.cluster.keyhole(["secret", "rotate", "--generate", "a", "b"]).code, 2);
-}

@@ -106,3 +106,15 @@ fn prune_removes_only_this_files_services_and_a_field_can_move_between_services(
         assert!(output.stderr.contains("add name"), "{output:?}");
     }
 }
+
+#[test]
+#[ignore = "needs root"]
+fn a_full_export_leaves_out_the_service_of_the_rotator() {
+    let cluster = Cluster::start();
+    for name in ["web", "rotator"] {
+        cluster.ok(["service", "create", "--any-node", name]);
+    }
+    let exported = cluster.ok(["service", "export"]);
+    assert!(exported.contains("services.web") && !exported.contains("rotator"), "{exported}");
+    assert!(cluster.ok(["service", "export", "rotator"]).contains("services.rotator"));
+}

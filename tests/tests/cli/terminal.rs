@@ -292,11 +292,14 @@ fn the_tab_key_completes_a_name_in_an_interactive_zsh() {
 fn fish_completes_commands_and_live_names() {
     let cluster = Cluster::start();
     cluster.ok_with(["secret", "create", "db_password", "-"], b"v");
+    cluster.ok_with(["secret", "create", "db_old", "-"], b"v");
+    cluster.ok(["secret", "rm", "db_old"]);
     let script = "keyhole completion fish | source; complete -C \"$argv[1]\"";
     let path = format!("{}:{}", dir_of_binary(), std::env::var("PATH").unwrap());
     let host = format!("unix://{}", cluster.socket().display());
     for (line, wanted) in [
         ("keyhole secret rm db", "db_password\tsecret, version 1\n"),
+        ("keyhole secret restore db", "db_old\tremoved secret\n"),
         ("keyhole sec", "secret\tCreate, rotate and remove secrets\n"),
     ] {
         let mut command = Command::new("fish");

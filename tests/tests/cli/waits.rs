@@ -97,3 +97,13 @@ fn a_late_step_ends_only_a_wait_without_a_timeout() {
     machine.update("jobs", &["--force"]);
     assert!(rotation.wait().success(), "{}", rotation.log());
 }
+
+#[test]
+#[ignore = "needs root"]
+fn the_wait_for_a_new_root_ca_names_who_has_not_renewed() {
+    let cluster = keyhole_tests::Cluster::start();
+    let file = cluster.test_env().dir().join("ann.toml").display().to_string();
+    cluster.ok(["operator", "create", "ann", "--role", "auditor", "--out", &file]);
+    let said = cluster.refused("cluster ca --rotate --wait --wait-timeout 0s".split(' '));
+    assert!(said.contains("root CA 1 was created") && said.contains("of operator ann"), "{said}");
+}

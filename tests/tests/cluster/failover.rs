@@ -19,23 +19,22 @@ fn a_node_unknown_to_a_lagging_manager_keeps_its_files() {
     managers[0].ok_with(["secret", "create", "pw", "-"], b"v");
     managers[0].ok(["service", "create", "--any-node", "web", "--secret", "pw"]);
     managers[2].stop(Signal::TERM);
-    let node = managers[0].node();
+    let mut node = managers[0].node();
     let task = node.task("web");
-    let trouble = || node.ok(["node", "status", "--format", "{{.Trouble}}"]);
     let mut others = managers.split_off(1);
     others[0].stop(Signal::KILL);
     managers[0].stop(Signal::KILL);
     others[1].resume();
-    let behind = format!("{}: ", others[1].address());
-    wait::until("the node to be put off by the one that is behind", || match trouble() {
-        reason if reason.contains(&behind) && reason.contains("this manager is not the leader") => {
-            Ok(())
-        }
-        reason => Err(reason),
+    let put_off = format!("{}: this manager is not the leader", others[1].address());
+    // The status has only the last reason, which the next manager soon replaces.
+    wait::until("the node to be put off by the one that is behind", || {
+        let log = node.supervisor().log();
+        if log.contains(&put_off) { Ok(()) } else { Err(log) }
     });
     assert_eq!(task.text(node.path("pw")).as_deref(), Ok("v"));
     managers[0].resume();
     others[0].resume();
+    let trouble = || node.ok(["node", "status", "--format", "{{.Trouble}}"]);
     wait::until("the node to be back", || match trouble() {
         reason if reason == "\n" => Ok(()),
         reason => Err(reason),

@@ -12,10 +12,10 @@ use rustix::process::Signal;
 fn a_rotated_token_is_rejected_and_joined_nodes_remain() {
     let cluster = Cluster::start();
     let mut node = cluster.node();
-    let old = cluster.node_token();
-    let said = cluster.ok(["cluster", "join-token", "--rotate", "worker"]);
+    let old = cluster.lasting_node_token();
+    let said = cluster.ok(["cluster", "join-token", "--rotate", "--expiry=never", "worker"]);
     assert!(said.contains("replaced") && !said.contains(&old), "{said}");
-    let new = cluster.node_token();
+    let new = cluster.lasting_node_token();
     assert!(new != old && said.contains(&new));
 
     let test_env = cluster.test_env();

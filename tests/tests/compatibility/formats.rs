@@ -156,6 +156,7 @@ fn chunk() -> v1::AssignmentPart {
         id: 1,
         value: value(),
         size: 3,
+        is_written: false,
         name: "pw".into(),
         target: "db/pw".into(),
         uid: 4,

@@ -62,3 +62,21 @@ fn only_a_restored_or_renamed_project_is_asked_about_its_keys() {
     assert!(!ok(&format!("cd store && {UP}")).contains("warning"));
     assert_eq!(ok(read), key);
 }
+
+#[test]
+#[ignore = "needs root"]
+fn a_new_form_applies_from_the_next_rotation() {
+    let mut machines = Machines::default();
+    machines.append("node-1", "compose.yaml", &PROJECT.replace("true}}", "hex:32}}"));
+    let mut ok = |command: &str| machines.ok("node-1", command);
+    ok("keyhole cluster init && engine && tar -C /usr -c bin/busybox | docker import - app");
+    ok(&format!("mkdir -p shop/data && mv compose.yaml shop && cd shop && {UP}"));
+    let read = "docker exec shop-web-1 busybox cat /run/secrets/key";
+    let key = ok(&format!("{read} | grep -xE '[0-9a-f]{{64}}'"));
+
+    let said = ok(&format!("cd shop && sed -i s/hex:32/base64:32/ compose.yaml && {UP}"));
+    assert!(said.contains("shop_key keeps its value of 64 bytes"), "{said}");
+    assert_eq!(ok(read).trim(), key.trim());
+    ok("keyhole secret rotate --generate --wait shop_key");
+    ok(&format!("test $({read} | base64 -d | wc -c) = 32"));
+}

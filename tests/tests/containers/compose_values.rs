@@ -79,6 +79,23 @@ fn a_refused_value_keeps_no_container_from_starting() {
 
 #[test]
 #[ignore = "needs root"]
+fn a_variable_that_compose_cannot_interpolate_is_named_and_spoils_no_other() {
+    in_task_directories(|| {
+        let shop = project("{pw: {environment: PW}, key: {environment: api.key}}");
+        shop.write(".env", "PW=one\napi.key=k1\n");
+        let refused = shop.run("up -d", b"");
+        let names_cause = ["api.key", "rename it"].iter().all(|word| refused.stderr.contains(word));
+        assert!(refused.code != 0 && names_cause, "{refused:?}");
+
+        assert_eq!(run_in(&shop, ".", "up -d", ("api.key", "k1")).code, 0);
+        assert_has(&shop, "one k1");
+        shop.ok("down -v");
+        assert_eq!(shop.names("secret"), "shop_key");
+    });
+}
+
+#[test]
+#[ignore = "needs root"]
 fn a_file_replaces_no_generated_key() {
     in_task_directories(|| {
         let shop = project("{pw: {file: pw}, key: {external: true, x-keyhole: {generate: true}}}");

@@ -115,7 +115,8 @@ fn block_on<T>(future: impl Future<Output = T>) -> T {
 /// number of versions.
 async fn check(cluster: &Cluster, member: &FakeNode, model: &Shared) -> usize {
     let operator = Operator::connect(cluster.socket()).await.expect("it serves again");
-    let list = operator.api.clone().list_secrets(v1::ListRequest {}).await.expect("a list");
+    let list =
+        operator.api.clone().list_secrets(v1::ListObjectsRequest::default()).await.expect("a list");
     let list = list.into_inner().secrets;
     check_list(&list, &locked(model));
     let kept: Vec<(String, u64)> = list

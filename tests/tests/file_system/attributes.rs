@@ -200,7 +200,7 @@ fn s37() {
 
 #[test]
 #[ignore = "needs root"]
-fn s38_two_extended_attributes() {
+fn s38_the_extended_attributes_of_a_file() {
     in_both_views(s38);
 }
 
@@ -212,7 +212,9 @@ fn s38() {
     let pw = machine.secret_path("tls/pw");
     let secret = "user.keyhole.secret";
     let version = "user.keyhole.version";
-    assert_eq!(task.xattrs(&pw), Ok(vec![secret.into(), version.into()]));
+    let written = "user.keyhole.written";
+    assert_eq!(task.xattrs(&pw), Ok(vec![secret.into(), version.into(), written.into()]));
+    assert_eq!(task.xattr(&pw, written), Ok("1".into()));
     assert_eq!(task.xattr(&pw, secret), Ok("db.password".into()));
     assert_eq!(task.xattr(&pw, version), Ok("1".into()));
     let get = |size| task.request(&ProbeRequest::GetXattr(pw.clone().into(), secret.into(), size));

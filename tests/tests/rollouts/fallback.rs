@@ -51,6 +51,18 @@ fn a_good_value_arrives_after_an_outage_without_a_command() {
 
 #[test]
 #[ignore = "needs root"]
+fn a_replica_that_is_stopped_during_its_attempt_stays_down() {
+    run(&["two_replicas", "stopped_during_its_attempt"]);
+}
+
+#[test]
+#[ignore = "needs root"]
+fn a_single_replica_is_started_again_after_an_outage() {
+    run(&["start_is_repeated", "restarts_are_announced"]);
+}
+
+#[test]
+#[ignore = "needs root"]
 fn a_wait_does_not_succeed_without_a_witness() {
     run(&["restart_loop", "removed_during_its_restart"]);
 }

@@ -56,10 +56,6 @@ impl Platform {
         }
     }
 
-    fn has_checks(self) -> bool {
-        self.success().contains("healthy")
-    }
-
     fn success(self) -> &'static str {
         match self {
             Self::Systemd => "kept running for 3s",
@@ -341,7 +337,7 @@ impl Site {
         println!("all replicas serve {recovery:.0?} after the fallback");
         assert!(had_fault || !is_soak() || recovery < Duration::from_secs(60));
         self.wait_for_recovery();
-        if is_soak() && self.platform.has_checks() {
+        if is_soak() {
             self.await_attempt(working);
         }
         true

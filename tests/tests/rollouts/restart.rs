@@ -256,7 +256,7 @@ fn a_container_that_cannot_be_inspected_is_unknown_and_restarts_once_it_can() {
     systemd.ok("keyhole secret status --wait=read --wait-timeout 60s pw");
     wait_for_log(&systemd, "log", "one stop three");
     let rotated = systemd.run("echo four | keyhole secret rotate pw -");
-    assert_eq!((rotated.code, rotated.stderr.contains("restart")), (0, false), "{rotated:?}");
+    assert_eq!((rotated.code, rotated.stderr.contains("warning")), (0, false), "{rotated:?}");
 
     systemd.ok("systemctl kill -s STOP keyhole-node");
     let rotated = systemd.run("echo five | keyhole secret rotate pw -");

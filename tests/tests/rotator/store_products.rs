@@ -1,6 +1,7 @@
 //! The built-in stores against the real Vault, SOPS and API server of Kubernetes, and against moto for AWS. Debian has
 //! none of them, so `scripts/test-stores` installs them, and runs these tests in a network namespace.
 
+use std::net::SocketAddr;
 use std::process::Command;
 use std::time::{Duration, Instant};
 
@@ -197,6 +198,49 @@ fn only_a_token_that_cannot_be_renewed_gets_a_warning() {
     }
 }
 
+/// Only Vault Enterprise has such standbys, so this stands in front of the real server. It answers the
+/// first two requests of each token with 412, and redirects those below `/moved`.
+const STANDBY: &str = r#"import collections, http.server, os, ssl, sys, urllib.error, urllib.request
+seen = collections.Counter()
+class Standby(http.server.BaseHTTPRequestHandler):
+    def do_GET(self):
+        token = self.headers["X-Vault-Token"]
+        seen[token] += 1
+        body = self.rfile.read(int(self.headers["Content-Length"] or 0)) or None
+        if self.path.startswith("/moved"):
+            status, body = 307, b""
+        elif token and seen[token] <= 2:
+            status, body = 412, b'{"errors": ["required index state not present"]}'
+        else:
+            request = urllib.request.Request(os.environ["VAULT_ADDR"] + self.path, body, dict(self.headers), method=self.command)
+            try:
+                answer = urllib.request.urlopen(request, context=ssl.create_default_context(cafile=os.environ["VAULT_CACERT"]))
+            except urllib.error.HTTPError as error:
+                answer = error
+            status, body = answer.status, answer.read()
+        self.send_response(status)
+        self.send_header("Location", "https://active.example:8200" + self.path)
+        self.send_header("Content-Length", str(len(body)))
+        self.end_headers()
+        self.wfile.write(body)
+    do_POST = do_GET
+http.server.HTTPServer((sys.argv[1], int(sys.argv[2])), Standby).serve_forever()"#;
+
+#[test]
+#[ignore = "scripts/test-stores installs Vault"]
+fn a_standby_gets_time_to_learn_a_token_and_a_redirection_is_named() {
+    let (shop, _vault) = vault();
+    shell(&shop, "vault kv put secret/shop/db user=a");
+    shop.write("standby.py", STANDBY);
+    let address = free_address();
+    let start = format!("/usr/bin/python3 standby.py {} {}", address.ip(), address.port());
+    let _standby = server(&shop, &start, &format!("curl -sf http://{address}/v1/sys/health"));
+    let settings = format!("vault path=secret/shop admin=login address=http://{address}");
+    assert_output(&import(&shop, &settings), 0, "once.db.user: created");
+    let moved = import(&shop, &format!("{settings}/moved"));
+    assert_output(&moved, 1, "redirects to https://active.example:8200,");
+}
+
 #[test]
 #[ignore = "scripts/test-stores installs Vault"]
 fn five_hundred_vault_items_are_imported_despite_a_rate_limit() {
@@ -277,6 +321,28 @@ fn a_sops_file_syncs_and_numeric_values_are_flagged() {
     assert_output(&shop.run_rotator(&["check"]), 1, "hunter2hunter2");
 }
 
+#[test]
+#[ignore = "scripts/test-stores installs SOPS"]
+fn a_dotenv_file_gives_the_values_of_sops_exec_env() {
+    let mut shop = SyncFixture::new();
+    shop.env.extend([
+        ("SOPS_AGE_KEY_FILE", shop.path("key")),
+        ("SOPS_DISABLE_VERSION_CHECK", "1".into()),
+    ]);
+    shop.write("plain.env", "USER=CORP\\nadia\nDIR=C:\\temp\n");
+    shell(
+        &shop,
+        r#"age-keygen -o key; sops -e --age "$(age-keygen -y key)" plain.env | tee shop.env >SHOP.ENV"#,
+    );
+    let output = import(&shop, "sops path=SHOP.ENV");
+    assert_output(&output, 0, "item USER: its value has a line break");
+    assert!(!output.stderr.contains("DIR"), "{output:?}");
+    for name in ["USER", "DIR"] {
+        let theirs = shell(&shop, &format!(r#"sops exec-env shop.env 'printf %s "${name}"'"#));
+        assert_eq!(shop.value(&format!("once.{name}")).unwrap(), theirs);
+    }
+}
+
 /// Encrypts a text as `shop.yaml`, which the section syncs from.
 fn encrypt(shop: &SyncFixture, yaml: &str) {
     shop.write("plain.yaml", yaml);
@@ -353,10 +419,8 @@ fn every_byte_comes_from_sops_intact_or_is_refused() {
     assert_eq!(shop.value("once.shop").unwrap(), r#"{"a":{"b":"x y"}}"#);
 }
 
-#[test]
-#[ignore = "scripts/test-stores installs moto"]
-fn aws_returns_the_current_values_under_exactly_one_prefix() {
-    let mut shop = SyncFixture::new();
+/// Starts moto, and returns its address.
+fn moto(shop: &mut SyncFixture) -> (SocketAddr, Daemon) {
     let address = free_address();
     shop.env.extend([
         ("AWS_ENDPOINT_URL", format!("http://{address}")),
@@ -370,11 +434,50 @@ fn aws_returns_the_current_values_under_exactly_one_prefix() {
         ]
         .map(|(name, value)| (name, value.into())),
     );
-    let _moto = server(
-        &shop,
+    let moto = server(
+        shop,
         &format!("moto_server -H {} -p {}", address.ip(), address.port()),
         "curl -s $AWS_ENDPOINT_URL",
     );
+    (address, moto)
+}
+
+#[test]
+#[ignore = "scripts/test-stores installs moto"]
+fn aws_works_with_a_usual_policy_or_names_the_missing_action() {
+    let mut shop = SyncFixture::new();
+    let (address, _moto) = moto(&mut shop);
+    // After the last request, moto enforces policies.
+    shell(
+        &shop,
+        r#"for name in a b; do aws secretsmanager create-secret --name prod/$name --secret-string $name; done
+        user() {
+            aws iam create-user --user-name $1 >&2
+            aws iam put-user-policy --user-name $1 --policy-name p --policy-document "$(jq -n '{Version: "2012-10-17",
+                Statement: [{Effect: "Allow", Resource: "*", Action: $ARGS.positional | map("secretsmanager:" + .)}]}' --args "${@:2}")"
+            aws iam create-access-key --user-name $1 |
+                jq -r '.AccessKey | "[\(.UserName)]\naws_access_key_id=\(.AccessKeyId)\naws_secret_access_key=\(.SecretAccessKey)"'
+        }
+        { user get GetSecretValue; user list ListSecrets; user both GetSecretValue ListSecrets; } >logins
+        curl -sf -H 'Content-Type: text/plain' -d 0 "$AWS_ENDPOINT_URL/moto-api/reset-auth""#,
+    );
+    for (settings, code, text) in [
+        ("profile=get item=prod/a", 0, "once.a: created"),
+        ("profile=get path=prod", 1, "allow secretsmanager:ListSecrets"),
+        ("profile=list path=prod", 1, "allow secretsmanager:GetSecretValue"),
+        ("profile=both path=prod", 0, "once.b: created"),
+    ] {
+        let output =
+            import(&shop, &format!("aws admin=logins endpoint=http://{address} {settings}"));
+        assert_output(&output, code, text);
+    }
+}
+
+#[test]
+#[ignore = "scripts/test-stores installs moto"]
+fn aws_returns_the_current_values_under_exactly_one_prefix() {
+    let mut shop = SyncFixture::new();
+    let (address, _moto) = moto(&mut shop);
     shell(
         &shop,
         r#"make() { curl -sf "$AWS_ENDPOINT_URL" -H "X-Amz-Target: secretsmanager.$1" -H 'Content-Type: application/x-amz-json-1.1' \
@@ -445,6 +548,24 @@ fn kubernetes_secrets_sync_from_a_namespace() {
     shell(&shop, r#"kubectl -n shop patch secret db -p '{"stringData": {"password": "c"}}'"#);
     shop.wait_for_value("shop.db.password", "c");
     assert!(shop.versions().ends_with("shop.db.password 2, shop.db.user 1"));
+
+    // A pod has no kubeconfig, but two variables and the files of its service account.
+    let in_pod = shop
+        .machine
+        .cluster
+        .command("secret import --prefix pod. --from kubernetes namespace=shop".split(' '));
+    let mut pod = command(
+        &shop,
+        r#"exec unshare --mount bash -ec 'mount -t tmpfs pod /var/run; files=/var/run/secrets/kubernetes.io/serviceaccount
+        mkdir -p $files; printf dummy >$files/token; cp apiserver.crt $files/ca.crt; exec "$@"' pod "$0" "$@""#,
+    );
+    pod.arg(in_pod.get_program())
+        .args(in_pod.get_args())
+        .env_remove("KUBECONFIG")
+        .env("HOME", &shop.dir);
+    pod.env("KUBERNETES_SERVICE_HOST", api.ip().to_string());
+    pod.env("KUBERNETES_SERVICE_PORT", api.port().to_string());
+    assert_output(&run(pod, b""), 0, "pod.db.password: created");
 }
 
 #[test]

@@ -233,7 +233,7 @@ fn no_answer_removes_or_empties_a_secret() {
         item("z", "1", &[("", "5")]),
     ]);
     shop.wait_for_value("shop.z", "5");
-    shop.wait_for_problem("item no name: shop.no name: invalid secret name");
+    shop.wait_for_problem(r#"item no name: invalid secret name "shop.no name""#);
     shop.wait_for_problem("item a: shop.a.x has become empty in the external store");
     shop.offer(&[
         item("a", "3", &[("x", "1"), ("y", "2")]),

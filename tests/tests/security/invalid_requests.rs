@@ -278,9 +278,7 @@ fn requests_in_a_newer_format_are_rejected() {
 fn foreign_certificates_and_operator_requests_from_nodes_are_rejected() {
     let ours = Cluster::start();
     let theirs = Cluster::start();
-    let unlimited_token =
-        || ours.ok(["cluster", "join-token", "-q", "--expiry=never", "node"]).trim().to_owned();
-    let token = unlimited_token();
+    let token = ours.lasting_node_token();
     let other_token = theirs.node_token();
     let address = ours.address().to_string();
     runtime().block_on(async {
@@ -323,7 +321,7 @@ fn foreign_certificates_and_operator_requests_from_nodes_are_rejected() {
         );
     });
     assert_eq!(ours.ok(["node", "ls", "--format", "{{.Hostname}}"]), "ours\n");
-    assert_eq!(unlimited_token(), token);
+    assert_eq!(ours.lasting_node_token(), token);
 }
 
 #[test]

@@ -41,7 +41,7 @@ fn certificate_expiry_follows_the_current_version() {
     let row = text.lines().find(|line| line.starts_with("ENDS SOON")).unwrap();
     assert!(row.starts_with("ENDS SOON      tls   in 9 days, 20"), "{text}");
     assert!(row.ends_with("; shop uses it:"), "{text}");
-    let unused = "NOT USED       old_token: no service uses it: keyhole secret inspect old_token\n";
+    let unused = "NOT USED       old_token: no service uses it: keyhole secret ls -f unused=true\n";
     assert!(text.ends_with(unused), "{text}");
     assert!(text.contains("\nBACKUP         no backup is recorded"), "{text}");
 
@@ -170,7 +170,7 @@ fn a_scoped_operator_is_told_that_the_output_is_filtered() {
         (
             0,
             "0 nodes\nNOT USED       web-tls: no service that you can see uses it:\n\
-             \x20              keyhole secret inspect web-tls\n\
+             \x20              keyhole secret ls -f unused=true\n\
              There is more that your role or scope does not show\n"
         ),
         "{}",

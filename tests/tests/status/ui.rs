@@ -1,6 +1,7 @@
 //! `keyhole ui` in a real browser, against a real cluster. With `KEYHOLE_SCREENSHOTS=DIR`, the tests also
 //! save each page.
 
+mod outages;
 mod states;
 
 use std::io::{BufRead, BufReader, Read, Write};
@@ -184,6 +185,13 @@ fn search_respects_the_scope_and_html_is_escaped() {
         browser.open(&ui.address(path));
         browser.wait_for_text(text);
     }
+
+    let refused = ui.updates("/secrets/payroll").next().unwrap();
+    let refused: serde_json::Value = serde_json::from_str(&refused).unwrap();
+    assert!(refused["within"].as_u64().unwrap() > 3_600_000, "the page asks again: {refused}");
+    let admin = Ui::for_cluster(cluster);
+    browser.open(&admin.address("/history?secret=payroll"));
+    browser.wait_for_first_row("refused secret.inspect ann payroll");
 }
 
 #[test]
@@ -233,7 +241,7 @@ fn screenshot_dir() -> Option<PathBuf> {
 
 /// Checks that the open page needs no horizontal scrolling, and saves its screenshots.
 fn check_layout(browser: &mut Browser, name: &str) {
-    for (width, scheme) in [(360, "dark"), (1200, "dark"), (1200, "light")] {
+    for (width, scheme) in [(360, "dark"), (820, "light"), (1001, "dark"), (1200, "light")] {
         browser.set_screen(width, scheme == "dark");
         let fits = browser.evaluate("document.documentElement.scrollWidth <= innerWidth");
         assert_eq!(fits, true, "{name} at {width}");
@@ -279,6 +287,7 @@ fn each_page_fits_a_narrow_screen_empty_and_full() {
         check_page(&mut browser, name, path, text);
     }
     let long_name = "W".repeat(64);
+    let long_label = format!("{long_name}={long_name}");
     for name in ["db_password", "api_key", "site.crt", "old_token", &long_name] {
         cluster.ok_with(
             ["secret", "create", "-l", "env=prod", "-l", "team=shop", name, "-"],
@@ -298,6 +307,9 @@ fn each_page_fits_a_narrow_screen_empty_and_full() {
         ];
         cluster.ok(["service", "create", "--any-node", service].into_iter().chain(options));
     }
+    cluster.ok(["secret", "update", "--label-add", &long_label, &long_name]);
+    let grant = ["--secret", &long_name, "--label", &long_label];
+    cluster.ok(["service", "create", "--any-node", &long_name[1..]].into_iter().chain(grant));
     check_page(&mut browser, "empty-secret", "/secrets/old_token", "no task has it");
     let mut nodes = ["web-1", "web-2", "web-3", "batch-1"].map(|name| {
         cluster.node_with(NodeOptions {
@@ -323,10 +335,13 @@ fn each_page_fits_a_narrow_screen_empty_and_full() {
         ("secrets", "/secrets", "old_token"),
         ("services", "/services", "billing"),
         ("service", "/services/billing", "signal:HUP"),
+        ("long-service", &format!("/services/{}", &long_name[1..]), "0444"),
+        ("long-secret", &format!("/secrets/{long_name}"), "Who has access"),
         ("nodes", "/nodes", "offline"),
         ("node", "/nodes/web-1", "db_password: version 2"),
         ("search", "/search?q=shop", "team=shop"),
         ("history", "/history", "python3"),
+        ("recent-history", "/history?since=yesterday", "Reads count in whole days"),
         ("overview", "/", "old version in use"),
     ] {
         check_page(&mut browser, name, path, text);

@@ -90,17 +90,21 @@ fn import_and_run_match_compose_and_python_dotenv_or_report_a_problem() {
     for (number, line) in lines.iter().enumerate() {
         let theirs = [&python, &compose].map(|values| &values[format!("V{number}")]);
         let (imported, has_warning) = value_of(line, EnvDialect::Import).unwrap();
+        let (written, _) = value_of(line, EnvDialect::Written).expect(line);
+        assert_eq!(written, imported, "{line:?}");
+        let has_odd_comment = line.contains("\t#") || (imported.is_empty() && line.contains(" #"));
+        assert!(*theirs[1] == written || has_odd_comment, "{line:?}: Compose gives {}", theirs[1]);
         // In `A= # note`, both take the comment for the value, which no author means.
         if theirs[0] != theirs[1] || (imported.is_empty() && has_warning) {
             assert!(has_warning, "{line:?} gives {theirs:?}");
             continue;
         }
         assert_eq!(theirs[0], &imported, "{line:?}");
-        // Only single-quoted parts make a difference for `run`.
+        // Only single-quoted parts make a difference in a rendered file.
         let is_quoted_once = line.starts_with(&format!("V{number}='")) && line.ends_with("'\n");
         if line.matches('\'').count() == if is_quoted_once { 2 } else { 0 } {
-            let (run, _) = value_of(line, EnvDialect::Run).expect(line);
-            assert_eq!(run, imported, "{line:?}");
+            let (rendered, _) = value_of(line, EnvDialect::Rendered).expect(line);
+            assert_eq!(rendered, imported, "{line:?}");
         }
         if let Some((literal, false)) = value_of(line, EnvDialect::Literal) {
             assert_eq!(literal, imported, "{line:?}");
@@ -110,13 +114,17 @@ fn import_and_run_match_compose_and_python_dotenv_or_report_a_problem() {
 
 #[test]
 #[ignore = "needs root"]
-fn run_delivers_ordinary_lines_as_written() {
+fn run_removes_quotes_inside_a_value_only_if_a_template_has_rendered_it() {
     let machine = Machine::start();
-    machine.secret("app.env", "DIR=~/.cache\nJSON={\"a\": \"b\"}\nURL=db://app:'p w'@host\n");
-    machine.service("web", &["app.env"]);
-    let read =
-        machine.node.ok("run --service web --env-file app.env -- printenv DIR JSON URL".split(' '));
-    assert_eq!(read, "~/.cache\n{\"a\": \"b\"}\ndb://app:p w@host\n");
+    machine.secret("app.env", "DIR=~/.cache\nJSON={\"a\": \"b\"}\nPW=p'w'd\nNONE= # optional\n");
+    machine.secret("pw", "it's");
+    templates::write(&machine.cluster, "url.env", "URL=db://app:{{ secret `pw` | sh }}@host\n");
+    machine.service("web", &["app.env", "url.env"]);
+    let command =
+        "run --service web --env-file app.env --env-file url.env -- printenv DIR JSON PW URL";
+    let output = machine.node.keyhole(command.split(' '));
+    assert_eq!(output.stdout, "~/.cache\n{\"a\": \"b\"}\np'w'd\ndb://app:it's@host\n");
+    assert!(output.stderr.contains("app.env, line 4: NONE has a comment"), "{output:?}");
 }
 
 #[test]

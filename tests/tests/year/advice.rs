@@ -120,7 +120,7 @@ impl Operator {
             }
             Some(_) => self.retry(site, text),
             None if text.contains("no attempt") => {
-                // Its replicas have a probe, so five attempts would have taken over an hour.
+                // It has several replicas, so five attempts would have taken over an hour.
                 assert_ne!(service, "web", "{text}");
                 self.retry(site, text);
             }

@@ -40,6 +40,8 @@ pub enum InputPurpose {
     Rotate,
     /// The value that a secret should have.
     Apply,
+    /// A value that a secret may have.
+    Compare,
     /// The passphrase of a backup.
     Backup,
     /// The unlock key of a locked manager.
@@ -61,6 +63,7 @@ impl InputPurpose {
             Self::Create => "create",
             Self::Rotate => "rotate",
             Self::Apply => "apply",
+            Self::Compare => "compare",
             Self::Backup => "backup",
             Self::Unlock => "unlock",
             Self::RotateCa => "rotate-ca",

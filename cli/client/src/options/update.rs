@@ -47,7 +47,7 @@ impl UpdateOptions {
 
 /// Reads a monitor period such as `1m30s`, and returns its milliseconds.
 pub fn parse_monitor(text: &str) -> Result<u64, String> {
-    let time = humantime::parse_duration(text).map_err(|error| error.to_string())?;
+    let time = keyhole_terminal::text::time::parse_duration(text)?;
     time.as_millis().try_into().map_err(|_| "the duration is too long".to_owned())
 }
 

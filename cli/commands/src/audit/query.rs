@@ -16,8 +16,13 @@ use keyhole_terminal::render::datum::Datum;
 use keyhole_terminal::render::listing::{Columns, ListOptions, Listing, cell};
 use keyhole_terminal::text::time;
 
+use super::time_arg::TimeArg;
+
 /// A grant is unused after this time without a read.
 const UNUSED_AFTER: Duration = Duration::from_secs(30 * 86_400);
+
+pub(crate) const WHOLE_DAYS: &str = "Reads count in whole days (UTC). A row has the time of a day's \
+    first read, and the program may have read again later.";
 
 pub(super) static CHANGES: Columns = Columns {
     headings: &[
@@ -41,6 +46,7 @@ const READ_HEADINGS: &[(&str, &str)] = &[
     ("Version", "VERSION"),
     ("Program", "PROGRAM"),
     ("Note", "NOTE"),
+    ("Actor", "BY"),
     ("Outcome", "OUTCOME"),
     ("NodeID", "NODE ID"),
     ("FirstAt", "FIRST AT"),
@@ -85,7 +91,7 @@ const SCAN_TIMEOUT: Duration = Duration::from_secs(600);
 /// The options of all questions.
 #[derive(Debug, Args)]
 struct QueryOptions {
-    /// Beginning of the period: 30d, 2027-01-02 or 2027-01-02T15:04:05Z
+    /// Beginning of the period, in UTC: 30d, today, yesterday, 2027-01-02 or 2027-01-02T15:04:05Z
     #[arg(long, value_name = "TIME", value_parser = TimeArg::parse)]
     since: Option<TimeArg>,
     /// Format with fields: 'json', 'table {{.Secret}}' or any text with {{.Secret}}
@@ -107,7 +113,7 @@ pub struct AuditSearchArgs {
     /// Only this current or removed node: host name or id (not for 'audit unused')
     #[arg(long, value_name = "NODE", value_parser = non_empty_name)]
     node: Option<String>,
-    /// Only this actor: an operator, the subject of a login, or a uid; for reads, a service, node or program
+    /// Only this actor: an operator, the subject of a login, or a uid; for reads, a service, node, program or uid
     #[arg(long, value_name = "NAME", value_parser = non_empty_name)]
     actor: Option<String>,
     /// End of the period, in the format of --since; a date includes that day (not for 'audit unused')
@@ -127,7 +133,7 @@ pub struct AuditExposedArgs {
     /// Name of a service
     #[arg(long, value_name = "NAME", group = "party", value_parser = non_empty_name)]
     service: Option<String>,
-    /// Name or id of an operator, the subject of a login, or a uid on the managers
+    /// Name or id of an operator, the subject of a login, or the uid of a local user
     #[arg(long, visible_alias = "actor", value_name = "NAME", group = "party", value_parser = non_empty_name)]
     operator: Option<String>,
     #[command(flatten)]
@@ -149,50 +155,6 @@ pub struct SecretAccessArgs {
 /// Rejects an empty name, which would match everything.
 fn non_empty_name(text: &str) -> Result<String, &'static str> {
     if text.is_empty() { Err("the name is empty") } else { Ok(text.to_owned()) }
-}
-
-/// A relative or absolute time from the command line.
-#[derive(Debug, Clone, Copy)]
-pub(crate) enum TimeArg {
-    Ago(Duration),
-    /// Since 1970.
-    At(Duration),
-    /// The beginning of a day, since 1970.
-    Day(Duration),
-}
-
-impl TimeArg {
-    pub(crate) fn parse(text: &str) -> Result<Self, &'static str> {
-        let exact =
-            |text: &str| humantime::parse_rfc3339_weak(text).ok()?.duration_since(UNIX_EPOCH).ok();
-        if let Some(time) = exact(text) {
-            return Ok(Self::At(time));
-        }
-        if let Some(day) = exact(&format!("{text}T00:00:00Z")) {
-            return Ok(Self::Day(day));
-        }
-        humantime::parse_duration(text).map(Self::Ago).map_err(|_| {
-            "expected a duration such as 30d or 12h, a date such as 2027-01-02, or \
-                2027-01-02T15:04:05Z"
-        })
-    }
-
-    /// Nanoseconds since the Unix epoch. Never 0, which means "unset" in a request.
-    pub(crate) fn nanos(self, now: u64) -> u64 {
-        let nanos = |time: Duration| u64::try_from(time.as_nanos()).unwrap_or(u64::MAX);
-        match self {
-            Self::Ago(time) => now.saturating_sub(nanos(time)).max(1),
-            Self::At(time) | Self::Day(time) => nanos(time).max(1),
-        }
-    }
-
-    /// Like [`Self::nanos`], but a day yields its last nanosecond.
-    pub(crate) fn last_nanos(self, now: u64) -> u64 {
-        match self {
-            Self::Day(day) => Self::At(day + Duration::from_hours(24)).nanos(now) - 1,
-            Self::Ago(_) | Self::At(_) => self.nanos(now),
-        }
-    }
 }
 
 impl AuditSearchArgs {
@@ -283,7 +245,7 @@ impl QueryOptions {
             ));
         }
 
-        let kind = query.kind();
+        let (kind, since) = (query.kind(), query.since);
         let mut manager = ManagerClient::connect_waiting(global, SCAN_TIMEOUT).await?;
         let answer = manager.api.ask_audit(query).await?.into_inner();
 
@@ -302,6 +264,9 @@ impl QueryOptions {
                      --format 'table {{.Secret}}\\t{{.Versions}}\\t{{.SecretID}}'",
                 );
             }
+        }
+        if kind == AuditKind::Reads && answer.rows.iter().any(|row| row.first < since) {
+            console.note(WHOLE_DAYS);
         }
         answer.notes.iter().for_each(|note| console.note(note));
         if kind == AuditKind::Exposed && answer.rows.iter().any(|row| row.is_in_use) {
@@ -354,6 +319,7 @@ fn row(kind: AuditKind, row: &v1::AuditRow, now: u64) -> Datum {
             ("Version", version_ranges(&row.versions).into()),
             ("Program", cell(&row.program)),
             ("Note", cell(&read_note(row))),
+            ("Actor", cell(&row.actor)),
             ("Outcome", cell(&row.outcome)),
             ("NodeID", cell(&row.node_id)),
             ("FirstAt", Datum::time(row.first)),
@@ -377,6 +343,9 @@ fn row(kind: AuditKind, row: &v1::AuditRow, now: u64) -> Datum {
 
 pub(crate) fn read_note(read: &v1::AuditRow) -> String {
     let mut notes = Vec::new();
+    if !read.actor.is_empty() {
+        notes.push(format!("run by {}", read.actor));
+    }
     if read.is_of_earlier_secret {
         notes.push("an earlier secret with this name".to_owned());
     }

@@ -83,7 +83,7 @@ fn read(source: &Path, from: BorrowedFd<'_>) -> Result<SecretBytes, Failure> {
     let text = SecretBytes::read_from(from, MAX_FILE_BYTES).map_err(|error| match error {
         ReadError::Io(error) => read_failure(source, &error),
         ReadError::Empty => read_failure(source, &"it is empty"),
-        ReadError::TooLarge { limit, .. } => {
+        ReadError::TooLarge { limit, .. } | ReadError::FarTooLarge { limit } => {
             read_failure(source, &format!("it is larger than {limit} bytes"))
         }
         error => read_failure(source, &error),

@@ -10,6 +10,7 @@ use keyhole_terminal::console::Console;
 use keyhole_terminal::failure::Failure;
 use keyhole_terminal::prompt::confirm;
 use keyhole_terminal::text::size;
+use keyhole_terminal::text::time::parse_duration;
 
 use crate::cluster::lock;
 
@@ -29,7 +30,7 @@ pub struct ClusterUpdateArgs {
     #[arg(long, value_name = "BYTES", value_parser = size::parse)]
     quota: Option<u64>,
     /// Lifetime of certificates: 24h, 30m
-    #[arg(long, value_name = "TIME", value_parser = humantime::parse_duration)]
+    #[arg(long, value_name = "TIME", value_parser = parse_duration)]
     cert_expiry: Option<Duration>,
     /// Stop trusting previous root CAs; nodes with an old certificate must rejoin
     #[arg(long)]

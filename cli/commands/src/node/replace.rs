@@ -88,7 +88,13 @@ impl NodeReplaceArgs {
         let old_facts = facts(old, &no_labels)?;
         let new_facts = facts(new, &no_labels)?;
         let mut projects = BTreeSet::new();
-        for service in manager.api.list_services(v1::ListRequest {}).await?.into_inner().services {
+        for service in manager
+            .api
+            .list_services(v1::ListObjectsRequest::default())
+            .await?
+            .into_inner()
+            .services
+        {
             let spec = service.spec.clone().unwrap_or_default();
             let constraints = spec.constraints.iter().map(|text| text.parse());
             let constraints: Vec<Constraint> =
@@ -166,7 +172,9 @@ async fn move_places(
     old: &v1::NodeInfo,
     new: &v1::NodeInfo,
 ) -> Result<(), Failure> {
-    for secret in manager.api.list_secrets(v1::ListRequest {}).await?.into_inner().secrets {
+    for secret in
+        manager.api.list_secrets(v1::ListObjectsRequest::default()).await?.into_inner().secrets
+    {
         let mut label_add = places::hand_over(&secret, &old.hostname, &new.hostname);
         // While a node has no right to its name, its places have its id.
         if label_add.is_empty() {

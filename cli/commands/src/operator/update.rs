@@ -1,10 +1,14 @@
 //! `keyhole operator update`: moves the end of an access, or replaces an operator without a key in one step.
 
+use std::time::Duration;
+
 use clap::builder::Resettable::Reset;
 use clap::{Arg, Args};
+use keyhole_client::bundle::role_name;
 use keyhole_client::contexts::ContextStore;
 use keyhole_client::manager::{ManagerClient, failure_about, object_request};
 use keyhole_client::options::global::GlobalOptions;
+use keyhole_domain::shell_quote;
 use keyhole_proto::v1;
 use keyhole_terminal::console::Console;
 use keyhole_terminal::failure::Failure;
@@ -71,15 +75,26 @@ impl OperatorUpdateArgs {
             note_end(Some(changed.get_ref()), console);
             return console.line(name);
         }
-        if old.login.is_none() && (old.pods.is_none() || changes_rule) {
+        if old.login.is_none() && changes_rule {
             return Err(Failure::new(format!(
-                "operator {name} has no issuer; create another operator, and then remove this one"
+                "operator {name} has no issuer; create another operator with --issuer, and then \
+                 remove this one"
             )));
+        }
+        if old.login.is_none() && old.pods.is_none() {
+            return Err(Failure::new(format!(
+                "operator {name} has a key file, whose role and scope are fixed; replace the \
+                 operator, whose user then removes their context, and creates it from the new file:"
+            ))
+            .with_details([
+                format!("keyhole operator rm {name}"),
+                self.create_command(&old, console.now()),
+            ]));
         }
 
         if (changes_rule || changes_rights)
             && !self.force
-            && own_login(global, &[self.operator])?.is_some()
+            && own_login(global, std::slice::from_ref(&self.operator))?.is_some()
         {
             let risk = "so undoing a mistake would need another admin, or a manager's machine";
             if console.is_interactive() {
@@ -90,13 +105,7 @@ impl OperatorUpdateArgs {
                 )));
             }
         }
-        let services = patterns(self.services, old.services);
-        // Beside limited services, `*` has to be explicit.
-        let secrets = if services.is_empty() || self.secrets.is_empty() {
-            patterns(self.secrets, old.secrets)
-        } else {
-            self.secrets
-        };
+        let (secrets, services) = self.scope(&old);
         let request = v1::CreateOperatorRequest {
             name: name.clone(),
             role: self.role.map_or(old.role, |role| role.to_proto().into()),
@@ -120,6 +129,38 @@ impl OperatorUpdateArgs {
             "All sessions of {name} have ended, so its users have to log in again."
         ));
         Ok(())
+    }
+
+    /// The new patterns for secrets and for services.
+    fn scope(&self, old: &v1::OperatorInfo) -> (Vec<String>, Vec<String>) {
+        let services = patterns(self.services.clone(), old.services.clone());
+        // Beside limited services, `*` has to be explicit.
+        let secrets = if services.is_empty() || self.secrets.is_empty() {
+            patterns(self.secrets.clone(), old.secrets.clone())
+        } else {
+            self.secrets.clone()
+        };
+        (secrets, services)
+    }
+
+    /// The command for an operator like `old`, with the changes.
+    fn create_command(&self, old: &v1::OperatorInfo, now: u64) -> String {
+        let name = &old.name;
+        let role = role_name(self.role.map_or(old.role(), Role::to_proto));
+        let mut command = format!("keyhole operator create {name} --role {role}");
+        let (secrets, services) = self.scope(old);
+        let lists =
+            [("secrets", &secrets), ("services", &services), ("recipient", &old.recipients)];
+        for (option, values) in lists {
+            for value in values {
+                command += &format!(" --{option} {}", shell_quote(value));
+            }
+        }
+        if let Some(end) = old.ends_at {
+            let hours = Duration::from_nanos(end.saturating_sub(now)).as_secs() / 3600;
+            command += &format!(" --expiry {}h", hours.max(1));
+        }
+        command + &format!(" --out {name}.toml")
     }
 }
 

@@ -37,7 +37,7 @@ pub(crate) fn failure_warning(failed: &v1::RolloutInfo) -> String {
 }
 
 /// The advice for the first outdated task. Empty if there is none.
-pub(super) fn lines(secret: &v1::SecretDelivery, rollouts: &[v1::RolloutInfo]) -> Vec<String> {
+pub(crate) fn lines(secret: &v1::SecretDelivery, rollouts: &[v1::RolloutInfo]) -> Vec<String> {
     let Some((task, reads)) = secret
         .tasks
         .iter()

@@ -2,7 +2,7 @@
 
 use crate::consent::ConsentOptions;
 use clap::Args;
-use keyhole_client::manager::{ManagerClient, object_request};
+use keyhole_client::manager::ManagerClient;
 use keyhole_client::options::global::GlobalOptions;
 use keyhole_client::options::labels::{self, Label};
 use keyhole_client::secrets::{AppliedSecret, SecretChange, apply_sealed, result_lines, seal};
@@ -12,11 +12,10 @@ use keyhole_terminal::failure::Failure;
 use keyhole_terminal::prompt::send_confirmed;
 use keyhole_terminal::value::{self, ValueOptions};
 use keyhole_wire::seal::InputPurpose;
-use tonic::Code;
 
 use super::canary::CanaryOptions;
 use super::delivery::WaitOptions;
-use super::{remedy, values};
+use super::{generate, remedy, values};
 
 /// Arguments of `keyhole secret apply`.
 #[derive(Debug, Args)]
@@ -41,6 +40,8 @@ pub struct SecretApplyArgs {
     #[command(flatten)]
     value: ValueOptions,
     #[command(flatten)]
+    generate: generate::GenerateOption,
+    #[command(flatten)]
     expiry: values::ExpiryOption,
     #[command(flatten)]
     canary: CanaryOptions,
@@ -55,25 +56,24 @@ impl SecretApplyArgs {
         console: &mut Console,
     ) -> Result<(), Failure> {
         value::protect_process()?;
-        let items = values::parse_sources(&self.what, self.value)?;
-        for item in &items {
-            remedy::parse_name(&item.name)?;
-        }
         let labels = labels::to_map(&self.label)?;
         let expires_at = self.expiry.expires_at(console)?;
 
-        if self.value.generate {
-            let request = v1::CreateSecretRequest {
-                name: self.what[0].clone(),
-                labels,
-                expires_at,
-                ..Default::default()
-            };
-            let applied =
-                generate_if_missing(&mut ManagerClient::connect(global).await?, request).await?;
-            return console.line(&applied.to_string());
+        if let Some(form) = self.generate.form {
+            let name = generate::parse_name(&self.what)?.to_string();
+            let request =
+                v1::CreateSecretRequest { name, labels, expires_at, ..Default::default() };
+            let mut manager = ManagerClient::connect(global).await?;
+            let applied = generate::create_if_missing(&mut manager, request, form).await?;
+            console.line(&applied.to_string())?;
+            values::print_warnings(console, &[applied.secret]);
+            return Ok(());
         }
 
+        let items = values::parse_sources(&self.what)?;
+        for item in &items {
+            remedy::parse_name(&item.name)?;
+        }
         let options = if self.template { self.value.for_templates() } else { self.value };
         let verb = if self.template { "apply --template" } else { "apply" };
         let values = values::read(verb, items, options, console)?;
@@ -100,6 +100,11 @@ impl SecretApplyArgs {
                 console.print(&planned.preview())?;
                 planned.secret.warnings.iter().for_each(|text| console.warn(text));
             }
+            crate::reactions::announce_for_secrets(
+                console,
+                applied.iter().map(|planned| &planned.secret),
+                self.dry_run,
+            );
             return Ok(());
         }
         self.report_and_wait(applied, global, manager, console).await
@@ -130,37 +135,4 @@ impl SecretApplyArgs {
         }
         self.wait.for_unchanged(is_unchanged).run(&mut manager, console, &changed).await
     }
-}
-
-/// Creates the secret with a random value.
-/// An existing secret only gets the labels. If two commands race, only one creates the secret.
-async fn generate_if_missing(
-    manager: &mut ManagerClient,
-    mut request: v1::CreateSecretRequest,
-) -> Result<AppliedSecret, Failure> {
-    let name = request.name.clone();
-    let mut label_add = request.labels.clone();
-    request.value = Some(manager.seal_recipient().await?.seal(
-        InputPurpose::Create,
-        &name,
-        &value::generate()?,
-    )?);
-    let (secret, change) = match manager.api.create_secret(request).await {
-        Err(status) if status.code() == Code::AlreadyExists => {
-            let found = manager.api.inspect_secret(object_request(&name)).await?.into_inner();
-            label_add.retain(|key, value| found.labels.get(key) != Some(value));
-            if label_add.is_empty() {
-                (
-                    v1::SecretChanged { name, version: found.current, ..Default::default() },
-                    SecretChange::Unchanged,
-                )
-            } else {
-                let request =
-                    v1::UpdateSecretRequest { secret: found.id, label_add, ..Default::default() };
-                (manager.api.update_secret(request).await?.into_inner(), SecretChange::Labelled)
-            }
-        }
-        created => (created?.into_inner(), SecretChange::Created),
-    };
-    Ok(AppliedSecret { secret, change, inputs: Vec::new() })
 }

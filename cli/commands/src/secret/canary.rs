@@ -19,6 +19,7 @@ use keyhole_client::secrets::{self, result_lines};
 use keyhole_terminal::console::Console;
 use keyhole_terminal::failure::Failure;
 use keyhole_terminal::render::listing::truncate_id;
+use keyhole_terminal::text::time::parse_duration;
 
 use super::delivery::WaitOptions;
 use super::patience::MANAGER_TIMEOUT;
@@ -34,7 +35,7 @@ const CHECK_TIMEOUT: Duration = Duration::from_secs(60);
 #[command(group(ArgGroup::new("trial").multiple(true)))]
 pub(super) struct CanaryOptions {
     /// Test the value first in one task per service, which must read it and stay healthy for this long [default: 30s]
-    #[arg(long, value_name = "TIME", num_args = 0..=1, require_equals = true, default_missing_value = "30s", value_parser = humantime::parse_duration, group = "trial")]
+    #[arg(long, value_name = "TIME", num_args = 0..=1, require_equals = true, default_missing_value = "30s", value_parser = parse_duration, group = "trial")]
     canary: Option<Duration>,
     /// Use this task as a canary
     #[arg(long, value_name = "ID", group = "trial")]

@@ -10,12 +10,14 @@ use keyhole_client::secrets::{rollouts, status};
 use keyhole_proto::v1;
 use keyhole_terminal::console::Console;
 use keyhole_terminal::failure::Failure;
+use keyhole_terminal::text::time::parse_duration;
 use tokio::time::{Instant, sleep, timeout};
 use tonic::Status;
 
 use super::patience::{MANAGER_TIMEOUT, Patience};
 use super::read_wait;
 use super::witnesses::MissingWitnesses;
+use crate::reactions;
 
 /// Options for waiting until a change has reached the nodes.
 #[derive(Debug, Args)]
@@ -24,7 +26,7 @@ pub(crate) struct WaitOptions {
     #[arg(long, value_name = "read", num_args = 0..=1, require_equals = true, default_missing_value = "true")]
     wait: Option<WaitFor>,
     /// Stop waiting after this time, with exit code 1
-    #[arg(long, value_name = "TIME", value_parser = humantime::parse_duration, requires = "wait")]
+    #[arg(long, value_name = "TIME", value_parser = parse_duration, requires = "wait")]
     wait_timeout: Option<Duration>,
     /// Whether the caller reports the delivery in its own words.
     #[arg(skip)]
@@ -125,9 +127,15 @@ impl WaitOptions {
         console: &mut Console,
         changed: &[v1::SecretChanged],
     ) -> Result<(), Failure> {
-        // `--wait=read` reports these tasks at its end.
-        if self.wait != Some(WaitFor::Read) && changed.iter().any(|secret| secret.causes_restarts) {
-            warn_of_skipped_restarts(manager, console, changed).await;
+        // `--wait=read` shows the rollouts itself, and reports skipped tasks at its end.
+        if self.wait != Some(WaitFor::Read) {
+            if !self.is_quiet {
+                let is_dry_run = false;
+                reactions::announce_for_secrets(console, changed, is_dry_run);
+            }
+            if changed.iter().any(|secret| secret.causes_restarts) {
+                warn_of_skipped_restarts(manager, console, changed).await;
+            }
         }
         let is_resumed = false;
         let outcome = self.run_for_secrets(manager, console, changed, is_resumed).await;

@@ -1,14 +1,16 @@
 //! `keyhole secret import`: a one-time copy from a `.env` file or an external store.
 
-use std::collections::BTreeMap;
-use std::io::Read;
+use std::collections::{BTreeMap, BTreeSet};
+use std::io::ErrorKind;
 use std::path::{Path, PathBuf};
 
 use clap::{ArgGroup, Args};
-use keyhole_client::manager::{ManagerClient, object_request};
+use keyhole_client::manager::ManagerClient;
 use keyhole_client::options::global::GlobalOptions;
 use keyhole_client::options::labels::{self, Label};
-use keyhole_client::secrets::{AppliedSecret, SecretChange, apply, item_values, result_lines};
+use keyhole_client::secrets::{
+    AppliedSecret, SecretChange, apply, item_values, look_up, result_lines,
+};
 use keyhole_domain::{SecretName, SectionName, decode_text, encrypting_tool};
 use keyhole_http::ProxySettings;
 use keyhole_launcher::env_file::{self, EnvDialect, EnvVariable, MAX_FILE_BYTES};
@@ -21,6 +23,7 @@ use keyhole_rotator::stores::walk::{NamedItem, StoreWalk, item_label};
 use keyhole_terminal::console::Console;
 use keyhole_terminal::failure::Failure;
 use keyhole_terminal::value;
+use keyhole_wire::file::read_file;
 use tonic::Code;
 use zeroize::Zeroizing;
 
@@ -93,7 +96,7 @@ impl SecretImportArgs {
         let sources = SourcePaths::default().interactive();
         let read = match &self.env_file {
             Some(file) => self.read_file(file, &section, &mut walk),
-            None => self.read_store(&sources, &section, &mut walk).await,
+            None => self.read_store(&sources, &section, &mut walk, console).await,
         };
         let raw_errors = sources.take_stderr_lines();
         let mut items = match read {
@@ -107,7 +110,7 @@ impl SecretImportArgs {
 
         let mut manager = ManagerClient::connect(global).await?;
         items.retain(|item| !item.secrets.is_empty());
-        let accepted = self.check_items(&mut manager, items, &request, &mut walk).await?;
+        let accepted = self.check_items(&mut manager, items, &request, &mut walk, console).await?;
         write_batches(&mut manager, &accepted, &request, &mut walk, console).await?;
 
         walk.warnings.iter().for_each(|text| console.warn(text));
@@ -129,17 +132,19 @@ impl SecretImportArgs {
         items: Vec<NamedItem>,
         request: &v1::ApplySecretsRequest,
         walk: &mut StoreWalk,
+        console: &mut Console,
     ) -> Result<Vec<NamedItem>, Failure> {
+        let emptied = self.emptied_secrets(manager, &items).await?;
+        let plans = dry_run(manager, &items, request, console).await?;
         let mut accepted = Vec::new();
         let mut is_refused = false;
-        for item in items {
-            match self.check_item(manager, &item, request, walk).await {
+        for (item, plan) in items.into_iter().zip(plans) {
+            match plan.and_then(|planned| self.judge(&item, planned, &emptied, walk)) {
                 Ok(()) => accepted.push(item),
-                Err(failure) if is_item_failure(&failure) => {
+                Err(failure) => {
                     is_refused |= failure.grpc_code() == Some(Code::FailedPrecondition);
                     walk.problems.push(failure.unconfirmed(REMEDY).to_string());
                 }
-                Err(failure) => return Err(failure),
             }
         }
         // Any other variable may be the second half of a refused one's login.
@@ -152,28 +157,40 @@ impl SecretImportArgs {
         Ok(accepted)
     }
 
-    /// Dry-runs a single item, so that a bad one does not block the others.
-    async fn check_item(
+    /// The names of the empty fields whose secrets have a value, and would keep it beside new ones.
+    async fn emptied_secrets(
         &self,
         manager: &mut ManagerClient,
+        items: &[NamedItem],
+    ) -> Result<BTreeSet<String>, Failure> {
+        let mut names = BTreeSet::from_iter(items.iter().flat_map(|item| &item.empty));
+        if !self.force || names.is_empty() {
+            return Ok(BTreeSet::new());
+        }
+        let found = look_up(manager, names.iter().copied().cloned().collect()).await?;
+        names.retain(|name| {
+            let mut versions = found.get(name).into_iter().flat_map(|secret| &secret.versions);
+            versions.any(|version| version.current && version.size > 0)
+        });
+        Ok(names.into_iter().cloned().collect())
+    }
+
+    /// Says why an item must be skipped, although the manager would accept it.
+    fn judge(
+        &self,
         item: &NamedItem,
-        request: &v1::ApplySecretsRequest,
+        planned: Vec<AppliedSecret>,
+        emptied: &BTreeSet<String>,
         walk: &mut StoreWalk,
     ) -> Result<(), Failure> {
-        // The other half of a key pair may be another item.
-        let consent = request.consent.map(|consent| v1::Consent { is_piecewise: true, ..consent });
-        let dry_run = v1::ApplySecretsRequest { dry_run: true, consent, ..request.clone() };
-        let planned = apply(manager, item_values(item), dry_run).await?;
-        if self.force && planned.iter().any(|planned| planned.change == SecretChange::Rotated) {
-            for name in &item.empty {
-                if has_value(manager, name).await? {
-                    return Err(Failure::new(format!(
-                        "{name} is empty, so it would keep its old value while others change, and {} was skipped; \
-                         give it a value, or leave it out",
-                        item_label(&item.name)
-                    )));
-                }
-            }
+        if planned.iter().any(|planned| planned.change == SecretChange::Rotated)
+            && let Some(name) = item.empty.iter().find(|name| emptied.contains(*name))
+        {
+            return Err(Failure::new(format!(
+                "{name} is empty, so it would keep its old value while others change, and {} was skipped; \
+                 give it a value, or leave it out",
+                item_label(&item.name)
+            )));
         }
         for ((name, _), planned) in item.secrets.iter().zip(planned) {
             if planned.change == SecretChange::Rotated && !self.force {
@@ -262,14 +279,16 @@ impl SecretImportArgs {
         sources: &SourcePaths,
         name: &SectionName,
         walk: &mut StoreWalk,
+        console: &mut Console,
     ) -> Result<Vec<NamedItem>, Failure> {
         let section = self.store(name)?;
         let mut items = Vec::new();
         while !walk.is_done {
             walk.wait_if_throttled().await.map_err(Failure::new)?;
-            items.extend(
-                walk.next_page(sources, &section, BTreeMap::new()).await.map_err(Failure::new)?,
-            );
+            console.progress(&format!("read {} items", items.len()));
+            let page = walk.next_page(sources, &section, BTreeMap::new()).await;
+            console.progress("");
+            items.extend(page.map_err(Failure::new)?);
         }
         Ok(items)
     }
@@ -285,28 +304,15 @@ fn encrypted_file(path: &Path, tool: &str) -> Failure {
     Failure::new(format!("{file} is encrypted with {tool}; {remedy}"))
 }
 
-async fn has_value(manager: &mut ManagerClient, name: &str) -> Result<bool, Failure> {
-    match manager.api.inspect_secret(object_request(name)).await {
-        Ok(found) => Ok(found.into_inner().versions.iter().any(|own| own.current && own.size > 0)),
-        Err(status) if status.code() == Code::NotFound => Ok(false),
-        Err(status) => Err(status.into()),
-    }
-}
-
 fn read_env_file(path: &Path) -> Result<Zeroizing<Vec<u8>>, Failure> {
     let file = path.display();
-    let mut bytes = Zeroizing::new(Vec::new());
     let source = if path == Path::new("-") { Path::new("/dev/stdin") } else { path };
-    let len = std::fs::File::open(source)
-        .and_then(|reader| reader.take(MAX_FILE_BYTES as u64 + 1).read_to_end(&mut bytes))
-        .map_err(|error| Failure::new(format!("cannot read {file}: {error}")))?;
-    if len > MAX_FILE_BYTES {
-        return Err(Failure::new(format!(
-            "{file} is larger than {} MiB; split it",
-            MAX_FILE_BYTES >> 20
-        )));
-    }
-    Ok(bytes)
+    read_file(source, MAX_FILE_BYTES).map_err(|error| match error.kind() {
+        ErrorKind::FileTooLarge => {
+            Failure::new(format!("{file} is larger than {} MiB; split it", MAX_FILE_BYTES >> 20))
+        }
+        _ => Failure::new(format!("cannot read {file}: {error}")),
+    })
 }
 
 fn json_object(variables: &[(String, FieldValue)]) -> Result<FieldValue, Failure> {
@@ -315,6 +321,41 @@ fn json_object(variables: &[(String, FieldValue)]) -> Result<FieldValue, Failure
         object.insert(name, str::from_utf8(value.as_slice()).map_err(Failure::new)?);
     }
     serde_json::to_vec(&object).map(FieldValue::new).map_err(Failure::new)
+}
+
+/// What the manager would do with each item, or why it refuses it. A refused batch is halved, so
+/// that a bad item does not block the others.
+async fn dry_run(
+    manager: &mut ManagerClient,
+    items: &[NamedItem],
+    request: &v1::ApplySecretsRequest,
+    console: &mut Console,
+) -> Result<Vec<Result<Vec<AppliedSecret>, Failure>>, Failure> {
+    // The other half of a key pair may be in another batch.
+    let consent = request.consent.map(|consent| v1::Consent { is_piecewise: true, ..consent });
+    let request = v1::ApplySecretsRequest { dry_run: true, consent, ..request.clone() };
+    let mut plans = Vec::new();
+    let mut batches = Batches::new(items);
+    while let Some(range) = batches.pop() {
+        console.progress(&format!("checked {} of {} items", range.start, items.len()));
+        let batch = &items[range.clone()];
+        let outcome = apply(manager, batch.iter().flat_map(item_values), request.clone()).await;
+        console.progress("");
+        match outcome {
+            Ok(planned) => {
+                let mut planned = planned.into_iter();
+                plans.extend(
+                    batch
+                        .iter()
+                        .map(|item| Ok(planned.by_ref().take(item.secrets.len()).collect())),
+                );
+            }
+            Err(failure) if !is_item_failure(&failure) => return Err(failure),
+            Err(_) if batch.len() > 1 => batches.split(range),
+            Err(failure) => plans.push(Err(failure)),
+        }
+    }
+    Ok(plans)
 }
 
 /// Imports the items with as few commands as possible. Problems and warnings go to `walk`.
@@ -328,8 +369,11 @@ async fn write_batches(
     let mut batches = Batches::new(items);
     let mut rotations = 0;
     while let Some(range) = batches.pop() {
+        console.progress(&format!("imported {} of {} items", range.start, items.len()));
         let batch = &items[range.clone()];
-        match apply(manager, batch.iter().flat_map(item_values), request.clone()).await {
+        let outcome = apply(manager, batch.iter().flat_map(item_values), request.clone()).await;
+        console.progress("");
+        match outcome {
             Ok(applied) => {
                 if applied.iter().any(|secret| secret.change == SecretChange::Rotated) {
                     rotations += 1;

@@ -3,8 +3,9 @@
 //! Invariant: a remedy repeats an argument only if the failure already shows it, because the
 //! argument may be a value.
 
-use keyhole_client::manager::{ManagerClient, object_request};
+use keyhole_client::manager::ManagerClient;
 use keyhole_client::options::global::GlobalOptions;
+use keyhole_client::secrets::look_up;
 use keyhole_domain::{SecretName, ServiceName};
 use keyhole_proto::v1;
 use keyhole_terminal::failure::Failure;
@@ -33,7 +34,8 @@ pub(super) async fn suggest_prefixed(failure: Failure, global: &GlobalOptions) -
         ..Default::default()
     };
     let Ok(mut manager) = ManagerClient::connect(global).await else { return failure };
-    if manager.api.inspect_secret(object_request(name)).await.is_ok() {
+    let existing = look_up(&mut manager, vec![name.to_owned()]).await;
+    if existing.is_ok_and(|found| found.get(name).is_some()) {
         // The secret exists, so it is the version that was not found.
         return failure;
     }

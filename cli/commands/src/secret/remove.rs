@@ -46,19 +46,7 @@ impl SecretRmArgs {
         let mut manager = ManagerClient::connect(global).await?;
         let mut restorable = Vec::new();
         let remove = async |console: &mut Console, name: &str| {
-            let mut outcome = remove(&mut manager, name, self.purge).await;
-            if let (Err(failure), Some(release)) = (&outcome, self.release)
-                && failure.grpc_code() == Some(Code::FailedPrecondition)
-                && is_used_only_by_projects(&mut manager, name).await
-                // Without an engine, the first refusal says best what to do.
-                && release(global, name).await.is_ok()
-            {
-                outcome = remove(&mut manager, name, self.purge).await;
-            }
-            let removed = match outcome {
-                Ok(removed) => removed,
-                Err(failure) => return Err(add_remedy(failure, &mut manager, name).await),
-            };
+            let removed = self.remove(global, &mut manager, name).await?;
             removed.warnings.iter().for_each(|warning| console.warn(warning));
             if removed.can_be_restored {
                 // A template is removed before its inputs, and restored after them.
@@ -75,32 +63,60 @@ impl SecretRmArgs {
         }
         outcome
     }
-}
 
-async fn is_used_only_by_projects(manager: &mut ManagerClient, secret: &str) -> bool {
-    let Ok(found) = manager.api.inspect_secret(object_request(secret)).await else { return false };
-    let v1::SecretInfo { services, .. } = found.into_inner();
-    for name in &services {
-        let service = manager.api.inspect_service(object_request(name)).await;
-        let spec = service.ok().and_then(|service| service.into_inner().spec);
-        if !spec.is_some_and(|spec| spec.labels.contains_key(PROJECT_LABEL)) {
-            return false;
+    async fn remove(
+        &self,
+        global: &GlobalOptions,
+        manager: &mut ManagerClient,
+        name: &str,
+    ) -> Result<v1::Removed, Failure> {
+        let mut may_release = self.release;
+        loop {
+            let failure = match remove(manager, name, self.purge).await {
+                Err(failure) if failure.grpc_code() == Some(Code::FailedPrecondition) => failure,
+                outcome => return outcome.map_err(suggest_secrets),
+            };
+            let Some((secret, services)) = find_users(manager, name).await else {
+                return Err(failure);
+            };
+            let is_released = match may_release.take() {
+                // Without an engine, the first refusal says best what to do.
+                Some(release) if is_used_only_by_projects(&secret, &services) => {
+                    release(global, name).await.is_ok()
+                }
+                _ => false,
+            };
+            if !is_released {
+                return Err(add_remedy(failure, secret, &services));
+            }
         }
     }
-    !services.is_empty()
+}
+
+/// A secret, and at least the services and grants that have it.
+async fn find_users(
+    manager: &mut ManagerClient,
+    secret: &str,
+) -> Option<(v1::SecretInfo, Vec<v1::ServiceInfo>)> {
+    let secret = manager.api.inspect_secret(object_request(secret)).await.ok()?.into_inner();
+    let request = v1::ListObjectsRequest { holding: secret.id.clone(), ..Default::default() };
+    Some((secret, manager.api.list_services(request).await.ok()?.into_inner().services))
+}
+
+fn is_used_only_by_projects(secret: &v1::SecretInfo, services: &[v1::ServiceInfo]) -> bool {
+    let is_in_project = |name: &String| {
+        let spec = services
+            .iter()
+            .find(|service| service.name == *name)
+            .and_then(|service| service.spec.as_ref());
+        spec.is_some_and(|spec| spec.labels.contains_key(PROJECT_LABEL))
+    };
+    !secret.services.is_empty() && secret.services.iter().all(is_in_project)
 }
 
 /// Adds the commands that revoke a secret that is still in use.
-async fn add_remedy(failure: Failure, manager: &mut ManagerClient, secret: &str) -> Failure {
-    if failure.grpc_code() != Some(Code::FailedPrecondition) {
-        return suggest_secrets(failure);
-    }
-    let Ok(found) = manager.api.inspect_secret(object_request(secret)).await else {
-        return failure;
-    };
-    let Ok(list) = manager.api.list_services(v1::ListRequest {}).await else { return failure };
-    let v1::SecretInfo { name, mut templates, .. } = found.into_inner();
-    let services = list.into_inner().services;
+fn add_remedy(failure: Failure, secret: v1::SecretInfo, services: &[v1::ServiceInfo]) -> Failure {
+    let v1::SecretInfo { name, mut templates, .. } = secret;
     // A field is rendered like a template, but is removed with its last grant.
     let specs = services.iter().flat_map(|service| service.spec.iter().chain(&service.previous));
     for grant in specs.flat_map(|spec| &spec.grants).filter(|grant| grant.field.is_some()) {

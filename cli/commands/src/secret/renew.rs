@@ -28,6 +28,8 @@ const NODE_POLL_INTERVAL: Duration = Duration::from_secs(1);
 const DELIVERY_TIMEOUT: Duration = Duration::from_secs(3);
 /// How long to wait before believing that a source is paused. A rotator reports twice in this time.
 const PAUSE_TIMEOUT: Duration = Duration::from_secs(10);
+/// With `--now`, how long a problem may keep the old credential in use before the command fails.
+const REVOCATION_TIMEOUT: Duration = Duration::from_secs(10);
 /// A running rotator starts the rotation within this time.
 const START_TIMEOUT: Duration = Duration::from_secs(15);
 
@@ -168,6 +170,7 @@ struct RotationWatch {
     /// The newest version with a credential before the request.
     previous_version: u64,
     new_version: Option<u64>,
+    delivered_at: Option<Instant>,
     last_problem: String,
     /// The unfinished rollouts at the last poll.
     progress: Vec<String>,
@@ -197,6 +200,7 @@ impl RotationWatch {
             last_node_poll: Instant::now(),
             revoke_immediately,
             new_version: None,
+            delivered_at: None,
             last_problem: String::new(),
             progress: Vec::new(),
             warned_no_rotator: false,
@@ -221,6 +225,7 @@ impl RotationWatch {
             let status = wait_for_delivery(manager, &rotation.secret, newest.version).await?;
             console.line(&delivery_line(&self.name, newest, &status))?;
             self.new_version = Some(newest.version);
+            self.delivered_at = Some(Instant::now());
             if self.revoke_immediately {
                 self.locked_out = readers::users(&status);
             }
@@ -377,6 +382,18 @@ impl RotationWatch {
         self.check_rollouts(rotation, manager, console).await?;
 
         let name = &self.name;
+        // After a leak, the operator must act, and a script would wait for ever.
+        if self.revoke_immediately
+            && !(self.has_timeout || rotation.problem.is_empty())
+            && self.delivered_at.is_some_and(|at| at.elapsed() > REVOCATION_TIMEOUT)
+        {
+            return Err(Failure::new(format!(
+                "the new password of {name} is delivered, but the revocation of the old one is \
+                 incomplete; the rotator keeps trying, and 'keyhole status' shows the problem until \
+                 it has succeeded"
+            ))
+            .with_details([rotation.problem.clone()]));
+        }
         let rotator = secrets::status(manager, &rotation.secret).await?.rotator.unwrap_or_default();
         // The rotator's last report may be from before `up`.
         if rotator.is_paused && self.new_version.is_none() && self.started.elapsed() > PAUSE_TIMEOUT

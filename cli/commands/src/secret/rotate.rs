@@ -6,6 +6,7 @@ use keyhole_client::manager::ManagerClient;
 use keyhole_client::options::global::GlobalOptions;
 use keyhole_client::secrets;
 use keyhole_proto::v1;
+use keyhole_proto::v1::rotate_secrets_request::Item as SealedItem;
 use keyhole_terminal::console::Console;
 use keyhole_terminal::failure::Failure;
 use keyhole_terminal::prompt::send_confirmed;
@@ -14,13 +15,13 @@ use keyhole_wire::seal::InputPurpose;
 
 use super::canary::CanaryOptions;
 use super::delivery::WaitOptions;
-use super::{renew, values};
+use super::{generate, renew, values};
 
 /// Arguments of `keyhole secret rotate`.
 #[derive(Debug, Args)]
 pub struct SecretRotateArgs {
-    /// A secret and its file (- for standard input), or NAME=FILE for several; without a file, the
-    /// secret's rotator creates a new value
+    /// A secret and its file (- for standard input), or NAME=FILE for several; only names with
+    /// --generate, or for a secret whose rotator creates the new value
     #[arg(required = true, value_name = "NAME FILE|- or NAME=FILE or NAME")]
     what: Vec<String>,
     /// Revoke the old credential immediately, even if it is in use; only for secrets with a rotator
@@ -33,6 +34,8 @@ pub struct SecretRotateArgs {
     no_fallback: bool,
     #[command(flatten)]
     value: ValueOptions,
+    #[command(flatten)]
+    generate: generate::GenerateOption,
     #[command(flatten)]
     expiry: values::ExpiryOption,
     #[command(flatten)]
@@ -57,7 +60,7 @@ impl SecretRotateArgs {
     ) -> Result<(), Failure> {
         value::protect_process()?;
         let has_no_file = matches!(self.what.as_slice(), [name] if !name.contains('='));
-        let rotates_at_source = self.now || (has_no_file && !self.value.generate);
+        let rotates_at_source = self.now || (has_no_file && self.generate.form.is_none());
         if rotates_at_source {
             if self.canary.is_enabled() {
                 return Err(Failure::usage(
@@ -72,12 +75,8 @@ impl SecretRotateArgs {
         }
 
         let expires_at = self.expiry.expires_at(console)?;
-        let items = values::parse_sources(&self.what, self.value)?;
-        let values = values::read("rotate", items, self.value.for_rotation(), console)?;
-
-        let mut manager = ManagerClient::connect(global).await?;
+        let (mut manager, items) = self.connect_and_seal(global, console).await?;
         let trial = self.canary.request();
-        let items = secrets::seal(&manager.seal_recipient().await?, InputPurpose::Rotate, values)?;
         let explain_refusal = secrets::refusal_for(&items);
         let request = v1::RotateSecretsRequest {
             items,
@@ -86,12 +85,16 @@ impl SecretRotateArgs {
             allow_empty: self.value.allow_empty,
             consent: None,
             no_fallback: self.no_fallback,
+            is_generated: self.generate.form.is_some(),
         };
         let changed = send_confirmed(console, self.consent.into(), async |consent| {
             let request = v1::RotateSecretsRequest { consent, ..request.clone() };
             Ok(manager.api.rotate_secrets(request).await.map_err(&explain_refusal)?.into_inner())
         })
         .await?;
+        if let Some(Some(form)) = self.generate.form {
+            generate::remember_form(&mut manager, &changed.secrets, form).await?;
+        }
 
         if self.canary.is_enabled() {
             values::print_warnings(console, &changed.secrets);
@@ -103,6 +106,25 @@ impl SecretRotateArgs {
         console.print(&secrets::result_lines(&changed.secrets))?;
         values::print_warnings(console, &changed.secrets);
         self.wait.run(&mut manager, console, &changed.secrets).await
+    }
+
+    /// Returns the new values. Mistakes in the arguments are reported without a manager.
+    async fn connect_and_seal(
+        &self,
+        global: &GlobalOptions,
+        console: &mut Console,
+    ) -> Result<(ManagerClient, Vec<SealedItem>), Failure> {
+        if let Some(form) = self.generate.form {
+            let names = generate::parse_names(&self.what)?;
+            let mut manager = ManagerClient::connect(global).await?;
+            let items = generate::seal_next_values(&mut manager, &names, form).await?;
+            return Ok((manager, items));
+        }
+        let sources = values::parse_sources(&self.what)?;
+        let values = values::read("rotate", sources, self.value.for_existing(), console)?;
+        let mut manager = ManagerClient::connect(global).await?;
+        let items = secrets::seal(&manager.seal_recipient().await?, InputPurpose::Rotate, values)?;
+        Ok((manager, items))
     }
 }
 

@@ -31,7 +31,7 @@ pub(super) static COLUMNS: Columns = Columns {
     filters: FILTERS,
 };
 
-pub(super) const FILTERS: &[&str] = &["id", "name", "names", "label", "removed"];
+pub(super) const FILTERS: &[&str] = &["id", "name", "names", "label", "removed", "unused"];
 
 /// Runs `keyhole secret ls`.
 pub(super) async fn list(
@@ -40,21 +40,27 @@ pub(super) async fn list(
     console: &mut Console,
 ) -> Result<(), Failure> {
     let listing = Listing::new(&COLUMNS, options)?;
+    Filter::check_values(&options.filters, "unused", &["true", "false"]).map_err(Failure::usage)?;
     let mut manager = ManagerClient::connect(global).await?;
-    let mut secrets = manager.api.list_secrets(v1::ListRequest {}).await?.into_inner().secrets;
+    let mut secrets = manager.api.list_secrets(options.request()).await?.into_inner().secrets;
     secrets.retain(|secret| matches(&options.filters, secret, false));
     secrets.sort_by(|a, b| natural::compare(&a.name, &b.name));
+    if options.prints_only_ids() {
+        return console
+            .print(&String::from_iter(secrets.iter().flat_map(|secret| [&secret.id, "\n"])));
+    }
     let now = console.now();
     let rows: Vec<_> = secrets.iter().map(|secret| row(secret, now)).collect();
     console.print(&listing.show(&rows)?)
 }
 
 pub(super) fn matches(filters: &[Filter], secret: &v1::SecretInfo, is_removed: bool) -> bool {
+    let word = |flag| if flag { "true" } else { "false" };
     let subject = FilterSubject {
         id: &secret.id,
         name: &secret.name,
         labels: Some(&secret.labels),
-        properties: &[("removed", if is_removed { "true" } else { "false" })],
+        properties: &[("removed", word(is_removed)), ("unused", word(secret.is_unused))],
     };
     Filter::matches(filters, &subject)
 }

@@ -67,20 +67,8 @@ pub(super) struct ValueSource {
 }
 
 /// Parses `NAME FILE` or `NAME=FILE …`. A name has no `=`, so the first argument decides the form.
-pub(super) fn parse_sources(
-    args: &[String],
-    options: ValueOptions,
-) -> Result<Vec<ValueSource>, Failure> {
-    match args {
-        [name] if options.generate && !name.contains('=') => {
-            Ok(vec![ValueSource { name: name.clone(), source: PathBuf::new() }])
-        }
-        _ if options.generate => Err(Failure::usage(
-            "--generate takes one name, and no file; durations are written as --canary=30s or \
-             --wait-timeout 30s",
-        )),
-        _ => parse(args).map_err(Failure::usage),
-    }
+pub(super) fn parse_sources(args: &[String]) -> Result<Vec<ValueSource>, Failure> {
+    parse(args).map_err(Failure::usage)
 }
 
 fn parse(args: &[String]) -> Result<Vec<ValueSource>, String> {
@@ -145,7 +133,7 @@ pub(super) fn read_one(
 ) -> Result<SecretBytes, Failure> {
     remedy::parse_name(name)?;
     options.read(console, name, source).map_err(|failure| {
-        if options.generate || source.as_os_str() == "-" || source.exists() {
+        if source.as_os_str() == "-" || source.exists() {
             failure
         } else {
             failure.with_details(remedy::value_commands(verb, name))

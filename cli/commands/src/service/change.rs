@@ -243,6 +243,7 @@ impl ServiceUpdateArgs {
                 // Docker restarts the containers with --force. Here, it is enough that the service exists.
                 return console.line(&found.name);
             }
+            request.abandons_replicas = request == unchanged;
         } else if request == unchanged {
             return Err(Failure::usage(
                 "nothing to update: give --secret-add, --secret-rm, --constraint-add, --constraint-rm, --label-add, \

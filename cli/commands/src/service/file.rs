@@ -139,7 +139,7 @@ pub(super) fn write(
     let mut form = FileForm::default();
     let mut owners = BTreeSet::new();
     for v1::ServiceInfo { name, spec, .. } in services {
-        let v1::SpecInfo { mut labels, grants, constraints, pods, any_node, update } =
+        let v1::SpecInfo { mut labels, grants, constraints, pods, any_node, update, .. } =
             spec.unwrap_or_default();
         owners.insert(labels.remove(SERVICE_FILE_LABEL));
         let Some(secrets) = grants.iter().map(grant_text).collect() else {

@@ -25,6 +25,9 @@ pub(super) fn merge(
             keep_other_options(added, &edit, grant);
             continue;
         }
+        if let Some(other) = kept.iter().find(is_at_target) {
+            return Err(taken_target(name, other, &edit));
+        }
 
         let has_moved =
             |grant: &&v1::GrantInfo| has_source(grant, &edit) && !targets.contains(&grant.target);
@@ -43,6 +46,23 @@ pub(super) fn merge(
         }
     }
     Ok(warnings)
+}
+
+fn taken_target(service: &str, other: &v1::GrantInfo, edit: &GrantEdit) -> Failure {
+    let source = match (other.secret_name.as_str(), &other.field) {
+        ("", _) => "a secret outside your scope".to_owned(),
+        (_, Some(field)) => format!("the field {field} of {}", other.field_source),
+        (name, None) => name.to_owned(),
+    };
+    let target = shell_quote(&other.target);
+    Failure::new(format!(
+        "conflicting target: service {service} already has {source} as the file {target}; to \
+         replace that grant, add --secret-rm {target}, or choose another target="
+    ))
+    .with_details(
+        lost_options(other, edit)
+            .map(|lost| format!("to keep the file as it is, also add {lost} to the new grant")),
+    )
 }
 
 /// As on the manager, a secret and its fields take precedence over a target.

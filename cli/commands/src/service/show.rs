@@ -43,7 +43,7 @@ pub(super) async fn list(
 ) -> Result<(), Failure> {
     let listing = Listing::new(&COLUMNS, options)?;
     let mut manager = ManagerClient::connect(global).await?;
-    let mut services = manager.api.list_services(v1::ListRequest {}).await?.into_inner().services;
+    let mut services = manager.api.list_services(options.request()).await?.into_inner().services;
     services.retain(|service| {
         let subject = FilterSubject {
             id: &service.id,
@@ -67,7 +67,7 @@ fn row(service: &v1::ServiceInfo, full_ids: bool, now: u64) -> Datum {
         ("ID", cell(truncate_id(&service.id, full_ids))),
         ("Name", cell(&service.name)),
         ("Tasks", service.running.to_string().into()),
-        ("Secrets", spec.grants.len().to_string().into()),
+        ("Secrets", (spec.grants.len() + spec.omitted_grants as usize).to_string().into()),
         ("Constraints", cell(&constraint_lines(&spec).join(","))),
         ("Pods", cell(&spec.pods.join(","))),
         ("CreatedAt", time::ago(service.created_at, now).into()),

@@ -5,16 +5,18 @@
 use std::collections::BTreeSet;
 
 use keyhole_proto::v1::{self, AuditKind};
+use keyhole_state::parse_uid;
 use keyhole_terminal::failure::Failure;
 use keyhole_terminal::text::time;
 use maud::{Html, html};
 use serde::Serialize;
-use tonic::{Code, Status};
+use tonic::Status;
 
 use super::components::{Page, Tone, badge, keyed, link, node_link, table, text, timestamp};
 use super::context::PageContext;
 use super::route::{ObjectKind, Query};
-use crate::audit::query::{TimeArg, read_note, version_ranges};
+use crate::audit::query::{WHOLE_DAYS, read_note, version_ranges};
+use crate::audit::time_arg::TimeArg;
 
 const DEFAULT_SINCE: &str = "7d";
 const PAGE_ROWS: usize = 100;
@@ -109,8 +111,8 @@ async fn fetch_timeline(ctx: &mut PageContext<'_>) -> Result<Timeline, Failure> 
 
     let mut timeline = Timeline::default();
     let mut kinds = vec![AuditKind::Changes];
-    // Operators cannot read values.
-    if filter.actor.is_empty() {
+    // An operator cannot read values, but a local user can.
+    if filter.actor.is_empty() || parse_uid(&filter.actor).is_some() {
         kinds.push(AuditKind::Reads);
     }
     for kind in kinds {
@@ -121,6 +123,7 @@ async fn fetch_timeline(ctx: &mut PageContext<'_>) -> Result<Timeline, Failure> 
         timeline
             .events
             .extend(answer.rows.into_iter().map(|row| Event::from_row(kind, row, ctx.now)));
+        timeline.gaps.extend(answer.notes);
         timeline.gaps.extend(answer.gaps.into_iter().map(|gap| match gap.until {
             u64::MAX => gap.why,
             until => format!("until {}: {}", timestamp(until), gap.why),
@@ -131,7 +134,20 @@ async fn fetch_timeline(ctx: &mut PageContext<'_>) -> Result<Timeline, Failure> 
 }
 
 pub(super) async fn page(ctx: &mut PageContext<'_>) -> Result<Page, Failure> {
-    let query = ctx.query;
+    let timeline = fetch_timeline(ctx).await?;
+    Ok(page_with(ctx.query, events(&timeline, ctx.query, ctx.now)))
+}
+
+/// The page for a filter that was refused. The form stays, so that the filter can be corrected.
+pub(super) fn filter_error(query: &Query, failure: &Failure) -> Page {
+    let message = failure.to_string().replace("--since", "Since");
+    page_with(
+        query,
+        html! { p.empty role="alert" { (badge(Tone::Warning, "Check the filters:")) " " (message) } },
+    )
+}
+
+fn page_with(query: &Query, events: Html) -> Page {
     let form = html! {
         div.title {
             h1 { "History" }
@@ -146,17 +162,7 @@ pub(super) async fn page(ctx: &mut PageContext<'_>) -> Result<Page, Failure> {
             button type="submit" { "Filter" }
         }
     };
-    let events = match fetch_timeline(ctx).await {
-        Ok(timeline) => events(&timeline, query, ctx.now),
-        // The form has to stay, so that the filter can be corrected.
-        Err(failure)
-            if matches!(failure.grpc_code(), Some(Code::NotFound | Code::InvalidArgument)) =>
-        {
-            html! { p.empty role="alert" { (badge(Tone::Warning, "Check the filters:")) " " (failure.to_string().replace("--since", "Since")) } }
-        }
-        Err(failure) => return Err(failure),
-    };
-    Ok(Page { title: "History".to_owned(), sections: vec![form, events] })
+    Page { title: "History".to_owned(), sections: vec![form, events] }
 }
 
 fn event_row(event: &Event, now: u64) -> [Html; 4] {
@@ -186,6 +192,7 @@ fn events(timeline: &Timeline, query: &Query, now: u64) -> Html {
         h2 { "Changes" }
         (paged_table(&changes, "page", query, now))
         h2 { "Reads" }
+        p.quiet { (WHOLE_DAYS) }
         (paged_table(&reads, "reads", query, now))
     }
 }

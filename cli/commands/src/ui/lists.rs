@@ -36,10 +36,13 @@ pub(super) async fn page(kind: ObjectKind, ctx: &mut PageContext<'_>) -> Result<
     };
     let (table, next) = rows(kind, PAGE_ROWS, first, ctx).await?;
     let filter = filter_text(query);
+    let only_unused = only_unused(kind, query);
+    let title = if only_unused { "Unused secrets" } else { kind.title() };
     let section = html! {
         div.title {
-            h1 { (kind.title()) @if !filter.is_empty() { span.quiet { " with “" bdi { (filter) } "”" } } }
-            @if !filter.is_empty() { a.button href=(kind.list_path()) { "Show all" } }
+            h1 { (title) @if !filter.is_empty() { span.quiet { " with “" bdi { (filter) } "”" } } }
+            @if kind == ObjectKind::Secret && !only_unused { a.button href=(Query::default().link(kind.list_path(), "unused", "true")) { "Show unused" } }
+            @if only_unused || !filter.is_empty() { a.button href=(kind.list_path()) { "Show all" } }
         }
         (table)
         nav.pages aria-label="More rows" {
@@ -47,7 +50,7 @@ pub(super) async fn page(kind: ObjectKind, ctx: &mut PageContext<'_>) -> Result<
             @if !next.is_empty() { a.button rel="next" href=(query.link(kind.list_path(), "after", &next)) { "Next page" } }
         }
     };
-    Ok(Page { title: kind.title().to_owned(), sections: vec![section] })
+    Ok(Page { title: title.to_owned(), sections: vec![section] })
 }
 
 pub(super) async fn search(ctx: &mut PageContext<'_>) -> Result<Page, Failure> {
@@ -63,6 +66,10 @@ pub(super) async fn search(ctx: &mut PageContext<'_>) -> Result<Page, Failure> {
         });
     }
     Ok(Page { title: "Search".to_owned(), sections })
+}
+
+fn only_unused(kind: ObjectKind, query: &Query) -> bool {
+    kind == ObjectKind::Secret && query.get("unused") == "true"
 }
 
 fn filter_text(query: &Query) -> &str {
@@ -101,16 +108,26 @@ async fn rows(
         of: of.into(),
         text: filter_text(ctx.query).into(),
         is_label: !ctx.query.get("label").is_empty(),
+        only_unused: only_unused(kind, ctx.query),
         first,
         after: ctx.query.get("after").into(),
         limit,
     };
-    let is_unfiltered = request.text.is_empty() && request.after.is_empty();
+    let empty_notice = if !request.after.is_empty() {
+        Some("The list ends before this page.")
+    } else if !request.text.is_empty() {
+        Some("No name or label matches.")
+    } else {
+        request.only_unused.then_some("A service or a template has each secret.")
+    };
     let v1::SearchResults { secrets, services, nodes, next } =
         ctx.manager.api.search(request).await?.into_inner();
-    if !is_unfiltered && secrets.is_empty() && services.is_empty() && nodes.is_empty() {
-        let notice = html! { p.empty { @if ctx.query.get("after").is_empty() { "No name or label matches." } @else { "The list ends before this page." } } };
-        return Ok((notice, next));
+    if let Some(notice) = empty_notice
+        && secrets.is_empty()
+        && services.is_empty()
+        && nodes.is_empty()
+    {
+        return Ok((html! { p.empty { (notice) } }, next));
     }
     let table = match kind {
         ObjectKind::Secret => secret_table(&secrets, ctx).await?,
@@ -161,7 +178,8 @@ async fn secret_table(
             Some(state) => state,
             None if ctx.is_preview() => checking(),
             None if may_be_granted(secret) => badge(Tone::Plain, "not checked"),
-            None => badge(Tone::Plain, "not granted"),
+            None if secret.is_unused => badge(Tone::Plain, "unused"),
+            None => badge(Tone::Plain, "only in templates"),
         };
         let (tone, state) =
             state_cell(&delivery, &concerning(&problems, ObjectKind::Secret, &secret.name));

@@ -11,7 +11,7 @@ use super::components::{
 };
 use super::context::PageContext;
 use super::problems::object_problems;
-use super::rollouts::rollout_section;
+use super::rollouts::{is_uneventful, rollout_section};
 use super::route::ObjectKind;
 use super::tasks::{granted_secrets, running_services, secret_names, task_section};
 
@@ -41,7 +41,8 @@ pub(super) async fn service(name: &str, ctx: &mut PageContext<'_>) -> Result<Pag
     let sections = vec![
         heading("service", &service.name, &service.name, &facts),
         object_problems(&problems, ObjectKind::Service, &service.name),
-        rollout_section(&health),
+        // Without notifications, nothing rolls out, and the table of tasks shows who is outdated.
+        html! { @if on_rotate.is_some() || !health.iter().all(is_uneventful) { (rollout_section(&health, &[])) } },
         task_section(&tasks, secrets, &health, ctx).await?,
         grants,
     ];

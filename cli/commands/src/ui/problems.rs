@@ -117,7 +117,7 @@ pub(super) fn object_problems(problems: &[v1::Problem], kind: ObjectKind, name: 
 
 fn object_path(problem: &v1::Problem) -> Option<String> {
     match ProblemKind::parse(&problem.kind)? {
-        ProblemKind::Unused => Some(ObjectKind::Secret.path(problem.names.first()?)),
+        ProblemKind::Unused => Some("/secrets?unused=true".to_owned()),
         ProblemKind::Sync => {
             Some(Query::default().link("/secrets", "q", problem.name.trim_end_matches('*')))
         }

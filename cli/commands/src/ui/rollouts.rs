@@ -6,7 +6,7 @@ use keyhole_terminal::render::pluralize;
 use keyhole_terminal::text::natural;
 use maud::{Html, ToHtml, html};
 
-use super::components::{Badge, Tone, badge, keyed, link, node_link, table, text};
+use super::components::{Badge, MAX_ROWS, Tone, badge, keyed, link, node_link, table, text};
 use super::route::ObjectKind;
 
 fn describe(state: State) -> (Tone, &'static str) {
@@ -78,14 +78,50 @@ fn phase_badge(rollout: &v1::RolloutInfo) -> Option<Badge> {
     })
 }
 
-pub(super) fn rollout_section(rollouts: &[v1::RolloutInfo]) -> Html {
+/// Whether a report has nothing to say but that tasks keep running, or are outdated.
+pub(super) fn is_uneventful(rollout: &v1::RolloutInfo) -> bool {
+    let is_ill =
+        |replica: &v1::ReplicaInfo| matches!(replica.state(), State::Failed | State::Unhealthy);
+    matches!(rollout.phase(), Phase::Healthy | Phase::Waiting)
+        && !rollout.replicas.iter().any(is_ill)
+}
+
+/// A service without `--on-rotate` in which tasks have an old version, so that no rollout updates them.
+pub(super) struct Unnotified<'a> {
+    pub(super) service: &'a str,
+    pub(super) outdated: usize,
+    pub(super) tasks: usize,
+    pub(super) advice: Vec<String>,
+}
+
+pub(super) fn rollout_section(rollouts: &[v1::RolloutInfo], unnotified: &[Unnotified<'_>]) -> Html {
+    let is_replaced = |rollout: &v1::RolloutInfo| {
+        is_uneventful(rollout) && unnotified.iter().any(|entry| entry.service == rollout.service)
+    };
+    let reported = rollouts.iter().filter(|rollout| !is_replaced(rollout));
     let mut shown: Vec<_> =
-        rollouts.iter().filter_map(|rollout| Some((phase_badge(rollout)?, rollout))).collect();
+        reported.filter_map(|rollout| Some((phase_badge(rollout)?, rollout))).collect();
     shown.sort_by_key(|(phase, rollout)| (phase.tone, &rollout.service));
     html! {
-        @if !shown.is_empty() {
+        @if !shown.is_empty() || !unnotified.is_empty() {
             h2 { "Rollout" }
-            ul.problems.rollouts { @for (phase, rollout) in &shown { (item(phase, rollout)) } }
+            ul.problems.rollouts {
+                @for entry in unnotified.iter().take(MAX_ROWS) { (unnotified_item(entry)) }
+                @for (phase, rollout) in &shown { (item(phase, rollout)) }
+            }
+        }
+    }
+}
+
+fn unnotified_item(entry: &Unnotified<'_>) -> Html {
+    let Unnotified { service, outdated, tasks, advice } = entry;
+    html! {
+        li {
+            div { (keyed(format!("{service} outdated"), badge(Tone::Warning, format!("{outdated} of {tasks} outdated")))) }
+            div {
+                p { (link(ObjectKind::Service, service)) ": Keyhole does not notify its programs" }
+                p.advice { (advice.join("\n")) }
+            }
         }
     }
 }
@@ -102,7 +138,7 @@ fn item(phase: &Badge, rollout: &v1::RolloutInfo) -> Html {
                     @if !is_explained { @if let Some(summary) = &rollout.summary { ": " (summary) } }
                 }
                 @for note in &rollout.notes { p.quiet { (note) } }
-                @if rollout.phase() != Phase::Healthy && !rollout.replicas.is_empty() { (replica_table(rollout)) }
+                @if phase.tone != Tone::Good && !rollout.replicas.is_empty() { (replica_table(rollout)) }
             }
         }
     }

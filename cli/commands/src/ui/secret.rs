@@ -15,7 +15,7 @@ use super::components::{
 };
 use super::context::PageContext;
 use super::problems::object_problems;
-use super::rollouts::rollout_section;
+use super::rollouts::{Unnotified, rollout_section};
 use super::route::ObjectKind;
 use super::tasks::{task_name, used_versions};
 use crate::secret::{advice, canary, readers, status};
@@ -86,7 +86,7 @@ pub(super) async fn page(name: &str, ctx: &mut PageContext<'_>) -> Result<Page, 
         heading("secret", &secret.name, &secret.name, &facts),
         object_problems(&problems, ObjectKind::Secret, &secret.name),
         rotation(&status, &rollouts, &fallen_back),
-        rollout_section(&rollouts),
+        rollout_section(&rollouts, &unnotified(&status, &rollouts)),
         tasks(&status, &rollouts, &fallen_back, ctx),
         versions(&secret, &older, ctx),
         access_section(&secret, access.as_ref()),
@@ -204,6 +204,38 @@ pub(super) fn delivery_badge(mut status: v1::SecretDelivery, fallen_back: &Falle
     }
 }
 
+/// As much of `status` as the advice for some of its tasks needs.
+fn with_tasks<'a>(
+    status: &v1::SecretDelivery,
+    tasks: impl Iterator<Item = &'a v1::TaskDelivery>,
+) -> v1::SecretDelivery {
+    let (name, previous) = (status.name.clone(), status.previous);
+    v1::SecretDelivery { name, previous, tasks: tasks.cloned().collect(), ..Default::default() }
+}
+
+fn unnotified<'a>(
+    status: &'a v1::SecretDelivery,
+    rollouts: &[v1::RolloutInfo],
+) -> Vec<Unnotified<'a>> {
+    let mut by_service = BTreeMap::<_, Vec<_>>::new();
+    for task in status.tasks.iter().filter(|task| task.on_rotate.is_empty()) {
+        by_service.entry(task.service.as_str()).or_default().push(task);
+    }
+    // A restart would spread a version that has failed.
+    let has_failed =
+        rollouts.iter().any(|rollout| rollout.phase() == v1::rollout_info::Phase::Failed);
+    let mut entries = Vec::new();
+    for (service, tasks) in by_service {
+        let outdated =
+            tasks.iter().filter(|task| status::progress(task) == TaskProgress::Outdated).count();
+        if outdated > 0 && !has_failed {
+            let advice = advice::lines(&with_tasks(status, tasks.iter().copied()), rollouts);
+            entries.push(Unnotified { service, outdated, tasks: tasks.len(), advice });
+        }
+    }
+    entries
+}
+
 fn rotation(
     status: &v1::SecretDelivery,
     rollouts: &[v1::RolloutInfo],
@@ -217,7 +249,11 @@ fn rotation(
         match rollouts.iter().find(|rollout| rollout.phase() == v1::rollout_info::Phase::Failed) {
             Some(failed) if failed.has_fallen_back => String::new(),
             Some(failed) => advice::failure_warning(failed),
-            None => advice::next_steps(status, rollouts).join("\n"),
+            None => {
+                // The section "Rollout" has the advice for each of the other services.
+                let notified = status.tasks.iter().filter(|task| !task.on_rotate.is_empty());
+                advice::next_steps(&with_tasks(status, notified), rollouts).join("\n")
+            }
         };
     html! {
         div.card {

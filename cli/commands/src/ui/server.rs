@@ -38,6 +38,8 @@ const RENDER_TIMEOUT: Duration = Duration::from_secs(60);
 /// Stands in for the previous latency at a page's first render.
 const INITIAL_LATENCY: Duration = Duration::from_secs(2);
 const RETRY_INTERVAL: Duration = Duration::from_secs(1);
+/// Each refusal adds an event to the audit log, and so does "not found" for an operator with a scope.
+const REFUSAL_INTERVAL: Duration = Duration::from_hours(24);
 const SECRET_INTERVAL: Duration = Duration::from_millis(300);
 const PAGE_INTERVAL: Duration = Duration::from_secs(2);
 /// Empty lines let the browser tell slow managers from a lost `keyhole ui` process.
@@ -237,14 +239,16 @@ impl LivePage {
         self.last_latency = latency;
         self.pause = match (&page, &self.route) {
             (Err(failure), _) if is_unavailable(failure) => RETRY_INTERVAL,
-            // Each denial adds an event to the audit log.
-            (Err(failure), _) if failure.grpc_code() == Some(Code::PermissionDenied) => {
-                RENDER_TIMEOUT
-            }
+            (Err(_), _) => REFUSAL_INTERVAL,
             (Ok(_), Route::Object(ObjectKind::Secret, _)) => SECRET_INTERVAL.max(took / 2),
             _ => PAGE_INTERVAL.max(took * PAUSE_FACTOR),
         };
-        let page = page.unwrap_or_else(|failure| error_page(&failure));
+        let page = page.unwrap_or_else(|failure| match (&self.route, failure.grpc_code()) {
+            (Route::History, Some(Code::NotFound | Code::InvalidArgument)) => {
+                history::filter_error(&self.query, &failure)
+            }
+            _ => error_page(&failure),
+        });
         update_line(page, Polls::Awaited, self.pause + took)
     }
 }
@@ -286,9 +290,10 @@ fn error_page(failure: &Failure) -> Page {
             "Permission denied",
             "The web UI has the role and scope of the context that started it.",
         ),
-        Some(Code::NotFound | Code::InvalidArgument) => {
-            ("Not found", "It may have been removed, or be outside your scope.")
-        }
+        Some(Code::NotFound | Code::InvalidArgument) => (
+            "Not found",
+            "It may have been removed, or be outside your scope. Reload this page to try again.",
+        ),
         _ => (
             "The managers are not responding",
             "Nothing is shown, because it could be out of date. This page keeps trying.",

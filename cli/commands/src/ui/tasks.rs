@@ -26,8 +26,8 @@ struct TaskRow<'a> {
     task: &'a v1::TaskInfo,
     /// Several containers can share a task.
     replicas: Vec<&'a v1::ReplicaInfo>,
-    /// The task's entry for each secret, with the secret's name.
-    secrets: Vec<(&'a str, &'a v1::TaskDelivery)>,
+    /// The task's entry for each secret, with the secret.
+    secrets: Vec<(&'a v1::SecretDelivery, &'a v1::TaskDelivery)>,
 }
 
 /// The ids of the services that have a running task.
@@ -120,7 +120,7 @@ fn join_by_task<'a>(
     for delivery in deliveries {
         for entry in &delivery.tasks {
             if let Some(row) = rows.get_mut(&entry.task) {
-                row.secrets.push((&delivery.name, entry));
+                row.secrets.push((delivery, entry));
             }
         }
     }
@@ -170,11 +170,24 @@ impl TaskRow<'_> {
         [
             keyed(&task.id, task_name(&task.id, self.name().as_deref())),
             html! { (state) div.quiet { bdi { (detail.unwrap_or(&task.reason)) } } },
-            html! { @for (secret, entry) in &self.secrets { div { (link(ObjectKind::Secret, secret)) ": " (used_versions(entry)) } } },
+            html! { @for (secret, entry) in &self.secrets { div { (link(ObjectKind::Secret, &secret.name)) ": " (used_versions(entry)) (outdated_mark(secret, entry)) } } },
             link(ObjectKind::Service, &task.service_name),
             node_link(&task.node_id, &task.node_hostname),
             ago(task.claimed_at, ctx.now),
         ]
+    }
+}
+
+/// Shows which of a task's secrets makes it outdated.
+fn outdated_mark(secret: &v1::SecretDelivery, task: &v1::TaskDelivery) -> Html {
+    html! {
+        @if status::progress(task) == TaskProgress::Outdated {
+            " " span.outdated {
+                @if task.is_revoked { "(revoked)" }
+                @else if task.entitled == secret.current { "(current: " (secret.current) ")" }
+                @else { "(expected: " (task.entitled) ")" }
+            }
+        }
     }
 }
 

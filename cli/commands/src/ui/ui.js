@@ -44,7 +44,7 @@ function show({ title, sections, preview, within }) {
   clearTimeout(clearTimer);
   clearTimer = null;
   const age = `The managers are slow, so this is from ${new Date().toLocaleTimeString()}.`;
-  notice.textContent = within > SLOW_DELAY && !main.querySelector('.failure') ? age : '';
+  notice.textContent = within > SLOW_DELAY && !main.querySelector('[role=alert]') ? age : '';
   deadline = Date.now() + within + LATE_DELAY;
 }
 

@@ -262,7 +262,7 @@ mod tests {
                 && line("down -v=").has_invalid_boolean()
         );
         let limits = ["--wait-timeout 7", "--wait-timeout=7", "--wait-timeout 0"]
-            .map(|it| line(&format!("up {it}")).wait_timeout());
+            .map(|options| line(&format!("up {options}")).wait_timeout());
         assert_eq!(limits, [Some(Duration::from_secs(7)), Some(Duration::from_secs(7)), None]);
     }
 }

@@ -6,8 +6,10 @@ use std::path::{Component, Path};
 use std::sync::Arc;
 use std::time::Instant;
 
+use axum::body::Body;
 use axum::extract::Request;
 use axum::http::request::Parts;
+use axum::http::{Method, StatusCode};
 use axum::response::Response;
 use keyhole_terminal::failure::Failure;
 use serde_json::{Value, json};
@@ -275,9 +277,19 @@ fn is_trusted_path(path: &str, labels: &Value) -> bool {
 pub(crate) async fn remove(
     session: &Arc<DockerSession>,
     project: &Arc<ComposeProject>,
+    id: &str,
     request: Request,
 ) -> Result<Response, Failure> {
-    let response = session.forward(request).await?;
+    let (parts, _) = request.into_parts();
+    let delete = || session.forward(Request::from_parts(parts.clone(), Body::empty()));
+    let mut response = delete().await?;
+    // Docker Compose has stopped it, but a restart by its node has overlapped with that stop.
+    if response.status() == StatusCode::CONFLICT {
+        let stop = format!("/containers/{id}/stop");
+        let _shown_by_the_removal =
+            session.engine.request(Method::POST, &stop, Body::empty()).await;
+        response = delete().await?;
+    }
     let shared = Arc::clone(session);
     let project = Arc::clone(project);
     session

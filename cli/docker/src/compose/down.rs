@@ -10,6 +10,7 @@ use super::args::PROJECT;
 use super::model::ProjectModel;
 use super::resolver::{ComposeResolver, parse};
 use super::source::{ValueSource, is_external};
+use super::values::ProjectVariables;
 use super::{checkout, values};
 use crate::database;
 use crate::foreground::is_unit_command;
@@ -66,7 +67,9 @@ pub(crate) async fn after_down(
     if !removes_secrets {
         return Ok(());
     }
-    if let Some(full_config) = full_config.filter(|_| !model.services.is_empty()) {
+    if let Some(full_config) = full_config
+        && !model.services.is_empty()
+    {
         resolver.find_files(&full_config).await?;
     }
     remove_secrets(session, reconciler, &resolver, &model, &config).await
@@ -87,14 +90,18 @@ async fn remove_secrets(
         secrets: Vec::new(),
         services: Vec::new(),
     };
+    // A secret whose value cannot be read is kept.
+    let variables =
+        ProjectVariables::fetch(resolver, sources.values().copied()).await.unwrap_or_default();
     let mut values = SecretValues::new();
     for (name, source) in sources {
         let trigger = UpdateTrigger::Deploy;
         request.secrets.push(values::wanted(resolver, name, source, FileAccess::DEFAULT, trigger));
         // A pipe could block, and would have nothing for the next `up`.
-        let is_readable =
-            source.path().is_none_or(|path| std::fs::metadata(path).is_ok_and(|it| it.is_file()));
-        if is_readable && let Ok(Some(value)) = values::read(resolver, name, source).await {
+        let is_readable = source
+            .path()
+            .is_none_or(|path| std::fs::metadata(path).is_ok_and(|file| file.is_file()));
+        if is_readable && let Ok(Some(value)) = values::read(&variables, name, source) {
             values.insert(name.clone(), value);
         }
     }
@@ -102,8 +109,13 @@ async fn remove_secrets(
     let facts = reconciler.facts_for_removal(&request, &values).await?;
     let mut reasons_to_keep = plan::removals(&request, &facts);
 
-    let all_secrets =
-        reconciler.manager.api.list_secrets(v1::ListRequest {}).await?.into_inner().secrets;
+    let all_secrets = reconciler
+        .manager
+        .api
+        .list_secrets(v1::ListObjectsRequest::default())
+        .await?
+        .into_inner()
+        .secrets;
     let mut secrets = Vec::from_iter(all_secrets.iter().filter(|secret| {
         secret.labels.get(PROJECT_LABEL) == Some(&model.name) && !is_external(config, &secret.name)
     }));

@@ -58,11 +58,16 @@ impl<'a> Settings<'a> {
         self.value.get(key).map(|value| value.as_bool().ok_or_else(invalid)).transpose()
     }
 
-    pub(super) fn is_true(&self, key: &str) -> Result<bool, String> {
+    /// `Some(None)` for `true`.
+    pub(super) fn true_or_parsed<T: std::str::FromStr<Err: ToString>>(
+        &self,
+        key: &str,
+    ) -> Result<Option<Option<T>>, String> {
         match self.value.get(key) {
-            None => Ok(false),
-            Some(Value::Bool(true)) => Ok(true),
-            Some(_) => Err(self.error(key, "it must be true or omitted")),
+            None => Ok(None),
+            Some(Value::Bool(true)) => Ok(Some(None)),
+            Some(Value::String(_)) => self.parsed(key).map(Some),
+            Some(_) => Err(self.error(key, "it must be true, a form such as hex:32, or omitted")),
         }
     }
 

@@ -47,7 +47,7 @@ pub(super) async fn confirm(
     // Services that do not start count too, because a later command finds a known project, and asks nothing.
     let sources = model.services.values().flatten().flat_map(|service| &service.sources);
     let generated: BTreeSet<&str> = sources
-        .filter(|(_, source)| **source == ValueSource::Generated)
+        .filter(|(_, source)| matches!(source, ValueSource::Generated(_)))
         .map(|(name, _)| name.as_str())
         .collect();
     if generated.is_empty() {
@@ -56,8 +56,10 @@ pub(super) async fn confirm(
     let project = &model.name;
     let owner = Owner::Project(project.clone());
     let mut manager = session.manager().await?;
-    let secrets = manager.api.list_secrets(v1::ListRequest {}).await?.into_inner().secrets;
-    let services = manager.api.list_services(v1::ListRequest {}).await?.into_inner().services;
+    let secrets =
+        manager.api.list_secrets(v1::ListObjectsRequest::default()).await?.into_inner().secrets;
+    let services =
+        manager.api.list_services(v1::ListObjectsRequest::default()).await?.into_inner().services;
     // Planning refuses a generated secret that somebody else owns.
     let is_known = services.iter().any(|service| is_in(service, project))
         || secrets
@@ -131,7 +133,7 @@ fn renamed_key(
         let stored = services.iter().find(|stored| stored.name == service.name_in_keyhole)?;
         let grants = &stored.spec.as_ref()?.grants;
         let mut new_files = service.record.files.iter().filter(|file| {
-            service.sources.get(&file.secret) == Some(&ValueSource::Generated)
+            matches!(service.sources.get(&file.secret), Some(ValueSource::Generated(_)))
                 && !exists(&file.secret)
         });
         new_files.find_map(|file| {

@@ -4,7 +4,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::time::Instant;
 
 use keyhole_terminal::failure::Failure;
-use serde_json::{Value, json};
+use serde_json::{Map, Value, json};
 use tokio::process::Command;
 use tokio::sync::Mutex;
 
@@ -17,6 +17,7 @@ use super::model::{
 };
 use super::operator_grants::added_targets;
 use super::resolver::{ComposeResolver, parse};
+use super::values::ProjectVariables;
 use super::{checkout, dropped_keys, new_keys, values};
 use crate::database;
 use crate::http::{items, text};
@@ -102,12 +103,8 @@ impl ComposeProject {
         if command_line.has_flag(&["--dry-run"]) {
             return Ok(());
         }
-        let selected_config = parse(&self.resolver.selected_config().await??)?;
-        let mut names: Vec<&String> = selected_config["services"]
-            .as_object()
-            .into_iter()
-            .flat_map(|services| services.keys())
-            .collect();
+        let selected = self.selected_services().await?;
+        let mut names = Vec::from_iter(&selected);
         if command_line.has_flag(&["--no-deps"]) && !command_line.services.is_empty() {
             names.retain(|name| command_line.services.contains(name));
         }
@@ -118,6 +115,19 @@ impl ComposeProject {
         self.prepare(session, &names).await?;
         session.warn_if_failed(self.retire_others(session).await);
         Ok(())
+    }
+
+    /// The services that the command names, and those that they need. Without names and profiles, that is all.
+    async fn selected_services(&self) -> Result<Vec<String>, Failure> {
+        let names = |config: &Value| {
+            config["services"].as_object().into_iter().flat_map(Map::keys).cloned().collect()
+        };
+        let mut services = self.config["services"].as_object().into_iter().flat_map(Map::values);
+        let has_profiles = services.any(|service| !service["profiles"].is_null());
+        if self.resolver.command_line.services.is_empty() && !has_profiles {
+            return Ok(names(&self.config));
+        }
+        Ok(names(&parse(&self.resolver.selected_config().await??)?))
     }
 
     /// Lets `up` stop the rotations that the file no longer declares.
@@ -174,6 +184,10 @@ impl ComposeProject {
             json!({"label": [format!("{PROJECT_LABEL}={}", self.model.name), FILES_LABEL]});
         let containers = session.engine.list("/containers/json", &filters).await?;
 
+        let named = names.iter().filter_map(|name| self.model.services.get(*name)?.as_ref().ok());
+        let sources = Vec::from_iter(named.flat_map(|service| service.sources.values()));
+        let variables = ProjectVariables::fetch(&self.resolver, sources).await?;
+
         let mut stages = BTreeMap::new();
         let mut services = Vec::new();
         let mut values = SecretValues::new();
@@ -212,7 +226,7 @@ impl ComposeProject {
                 if values.contains_key(secret) {
                     continue;
                 }
-                match values::read(&self.resolver, secret, source).await {
+                match values::read(&variables, secret, source) {
                     Ok(value) => values.extend(value.map(|value| (secret.clone(), value))),
                     Err(failure) => {
                         return Err(values::suggest_stored(session, secret, source, failure).await);

@@ -1,13 +1,16 @@
 //! Resolves a project with `docker compose config`. Only Docker Compose can interpret its files and variables.
 
+use std::collections::BTreeMap;
 use std::ffi::OsString;
 use std::fs::File;
 use std::io::{self, Write};
 use std::path::{Path, PathBuf};
 use std::process::Stdio;
 
+use keyhole_launcher::env_file::MAX_FILE_BYTES;
 use keyhole_terminal::child::exit_code;
 use keyhole_terminal::failure::Failure;
+use keyhole_wire::file::read_file;
 use serde_json::{Value, json};
 use tokio::process::Command;
 use yaml_rust2::{Yaml, YamlLoader};
@@ -200,10 +203,13 @@ impl ComposeResolver {
             && self.probe(json!({"name": UNNAMED}), &[]).await?["name"] != UNNAMED)
     }
 
+    /// Only Docker Compose can tell a value, but each question costs as much as a plain `up`.
     fn may_have_variable(&self, name: &str) -> bool {
         [name, "COMPOSE_ENV_FILES"].iter().any(|name| std::env::var_os(name).is_some())
             || self.command_line.value("--env-file").is_some()
-            || self.project_dir().join(".env").exists()
+            || [self.dir(), self.project_dir()]
+                .iter()
+                .any(|dir| may_mention(&dir.join(".env"), name))
     }
 
     /// Resolves `project` in place of the user's files, with their variables.
@@ -237,11 +243,20 @@ impl ComposeResolver {
         Vec::new()
     }
 
-    /// The value of a variable that may be in the file `.env` or in one of `--env-file`. `None` if it is not set.
-    pub(super) async fn variable(&self, name: &str) -> Result<Option<String>, Failure> {
-        let probe = MemoryFile::new(variable_probe(&[name]).to_string().as_bytes())?;
+    /// The values of those variables that are set, as in the file `.env` or in one of `--env-file`.
+    pub(super) async fn variables(
+        &self,
+        names: &[&str],
+    ) -> Result<BTreeMap<String, String>, Failure> {
+        if names.is_empty() {
+            return Ok(BTreeMap::new());
+        }
+        let probe = MemoryFile::new(variable_probe(names).to_string().as_bytes())?;
         let config = parse(&self.capture(Some(&probe), &["config"]).await??)?;
-        Ok(probed_value(&config, name))
+        let set = names
+            .iter()
+            .filter_map(|name| Some(((*name).to_owned(), probed_value(&config, name)?)));
+        Ok(set.collect())
     }
 }
 
@@ -249,9 +264,19 @@ impl ComposeResolver {
 fn absolute(path: &Path) -> PathBuf {
     let real = std::env::current_dir().unwrap_or_default();
     let typed = std::env::var_os("PWD").map(PathBuf::from);
-    let typed =
-        typed.filter(|dir| dir.is_absolute() && dir.canonicalize().is_ok_and(|it| it == real));
+    let typed = typed.filter(|dir| {
+        dir.is_absolute() && dir.canonicalize().is_ok_and(|resolved| resolved == real)
+    });
     typed.unwrap_or(real).join(path).components().collect()
+}
+
+/// A pipe is not read, because that could block, or take its text away from Docker Compose.
+fn may_mention(file: &Path, name: &str) -> bool {
+    if !file.is_file() {
+        return file.exists();
+    }
+    let Ok(text) = read_file(file, MAX_FILE_BYTES) else { return true };
+    text.windows(name.len()).any(|word| word == name.as_bytes())
 }
 
 fn first_existing(dir: &Path, names: &[&str]) -> Option<String> {

@@ -99,7 +99,8 @@ async fn settle(
             !matches!(rollout.phase(), Phase::Idle | Phase::Healthy)
                 || rollout.awaited_witness.is_some()
         });
-        let has_failed = |it: &v1::RolloutInfo| matches!(it.phase(), Phase::Failed | Phase::Held);
+        let has_failed =
+            |rollout: &v1::RolloutInfo| matches!(rollout.phase(), Phase::Failed | Phase::Held);
         let is_open = |rollout: &&v1::RolloutInfo| match rollout.phase() {
             Phase::Waiting => !is_overdue(project, Duration::MAX),
             Phase::Healthy => !is_overdue(project, WITNESS_TIMEOUT),

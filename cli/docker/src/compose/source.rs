@@ -2,7 +2,7 @@
 
 use std::collections::BTreeMap;
 
-use keyhole_domain::ParsedTemplate;
+use keyhole_domain::{ParsedTemplate, ValueForm};
 use serde_json::Value;
 
 use super::database_settings;
@@ -20,7 +20,7 @@ pub(super) enum ValueSource {
         text: String,
         inputs: BTreeMap<String, String>,
     },
-    Generated,
+    Generated(Option<ValueForm>),
     Database(Database),
     External,
 }
@@ -66,8 +66,8 @@ impl ValueSource {
         }
         let source = if secret["external"] != true {
             Self::from_docker_keys(secret)?
-        } else if settings.is_true("generate")? {
-            Self::Generated
+        } else if let Some(form) = settings.true_or_parsed("generate")? {
+            Self::Generated(form)
         } else if let Some(text) = settings.text("template")? {
             Self::template(config, service, text)
                 .map_err(|reason| settings.error("template", &reason))?

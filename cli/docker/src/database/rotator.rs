@@ -161,8 +161,12 @@ async fn accepts_current(
 ) -> Result<bool, Failure> {
     let sources = SourcePaths::default().with_wrapper(registration.task_prefix());
     let ids = rotation.credentials.iter().map(|credential| credential.id.clone()).collect();
-    let request =
-        ListRequest { known: ids, try_wrong_password: true, settings: section.settings.clone() };
+    let request = ListRequest {
+        known: ids,
+        try_wrong_password: true,
+        may_save: false,
+        settings: section.settings.clone(),
+    };
     let listed = source::call(&sources, &section.source, &request)
         .await
         .map_err(|error| Failure::new(format!("the rotator cannot use the database: {error}")))?;

@@ -101,8 +101,8 @@ pub(super) fn check_lost_limits(
     let before = facts.services.get(name).and_then(ServiceRecord::from_service).unwrap_or_default();
     let mut warnings = Vec::new();
     for lost in &wanted.lost_limits {
-        let [old, new] =
-            [&before, wanted].map(|it| it.files.iter().find(|file| file.target == lost.target));
+        let [old, new] = [&before, wanted]
+            .map(|record| record.files.iter().find(|file| file.target == lost.target));
         let is_wide_already = old.zip(new).is_some_and(|(old, new)| {
             old.secret == new.secret
                 && match lost.limit {

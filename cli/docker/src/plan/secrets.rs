@@ -2,7 +2,8 @@
 
 use std::collections::BTreeMap;
 
-use keyhole_domain::{REFUSAL_LABEL_PREFIX, SecretName};
+use keyhole_client::secrets::other_form_warning;
+use keyhole_domain::{FORM_LABEL, REFUSAL_LABEL_PREFIX, SecretName, ValueForm};
 use keyhole_proto::v1;
 
 use super::places::new_place;
@@ -56,6 +57,9 @@ pub(super) fn plan(
         let name = match (owned, free_name) {
             (Some(secret), _) if wanted.kind == SecretKind::Generated => {
                 steps.extend(detach_from_file(&request.owner, secret));
+                if !facts.is_read_only {
+                    plan_form(wanted, secret, steps);
+                }
                 &secret.name
             }
             // Data may depend on the value that an operator has put there, so a second one would be wrong.
@@ -137,7 +141,8 @@ pub(crate) fn comparisons(
 ) -> Vec<Comparison> {
     let name_in_keyhole = |name: &String| {
         let owned = find_owned(request, &candidates(&request.owner, name), facts);
-        let is_external = |it: &WantedSecret| it.name == *name && it.kind == SecretKind::External;
+        let is_external =
+            |secret: &WantedSecret| secret.name == *name && secret.kind == SecretKind::External;
         match owned {
             Some(secret) if !request.secrets.iter().any(is_external) => secret.name.clone(),
             _ => name.clone(),
@@ -224,6 +229,21 @@ fn detach_from_file(owner: &Owner, secret: &v1::SecretInfo) -> Option<PlanStep> 
         label_rm,
         ..Default::default()
     }))
+}
+
+/// Records a form that is new in the project's file, for the next rotation. The value stays.
+fn plan_form(wanted: &WantedSecret, stored: &v1::SecretInfo, steps: &mut Vec<PlanStep>) {
+    let form = wanted.labels.get(FORM_LABEL);
+    if form != stored.labels.get(FORM_LABEL)
+        && let Some(Ok(form)) = form.map(|form| form.parse::<ValueForm>())
+    {
+        steps.push(PlanStep::LabelSecret(v1::UpdateSecretRequest {
+            secret: stored.id.clone(),
+            label_add: [form.label()].into(),
+            ..Default::default()
+        }));
+        steps.extend(other_form_warning(stored, form).map(PlanStep::Warn));
+    }
 }
 
 /// The name under which a project has stored an external secret while that still had a file.

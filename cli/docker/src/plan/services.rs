@@ -469,7 +469,7 @@ pub(crate) fn with_planned_windows(
         PlanStep::UpdateService(update) if update.service == service.id => Some(&update.secret_add),
         _ => None,
     })?;
-    let v1::SpecInfo { labels, grants, constraints, pods, any_node, update } =
+    let v1::SpecInfo { labels, grants, constraints, pods, any_node, update, omitted_grants: _ } =
         service.spec.clone()?;
     let mut grants = Vec::from_iter(grants.iter().map(to_grant_input));
     for grant in &mut grants {

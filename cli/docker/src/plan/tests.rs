@@ -83,6 +83,7 @@ impl Keyhole {
                 consent: _,
             }) => {
                 let spec = Some(v1::SpecInfo {
+                    omitted_grants: 0,
                     any_node: any_node == Some(true),
                     labels,
                     grants: grants.into_iter().map(grant).collect(),
@@ -354,7 +355,7 @@ fn each_machine_that_supplied_a_secret_under_0_7_may_still_change_it() {
     let mut may_write = |machine: &str, directory: &str, origins: &[&str]| {
         let facts = &mut keyhole.on(machine).facts;
         facts.secrets.get_mut("pw").unwrap().imported_from =
-            origins.iter().map(|it| (*it).to_owned()).collect();
+            origins.iter().map(|origin| (*origin).to_owned()).collect();
         facts.checkout =
             Checkout { directory: directory.into(), is_unnamed: true, ..Checkout::default() };
         let mut request = up(&["pw"]);

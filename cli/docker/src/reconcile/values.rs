@@ -175,7 +175,9 @@ impl Reconciler<'_> {
                 match apply(&mut self.manager, [Ok((secret.id.clone(), value))], dry_run).await {
                     Ok(_) if check.is_some() => batch.push((secret, value)),
                     // Only their combination is wrong, as for a template with several inputs.
-                    Ok(planned) if planned.iter().any(|it| it.change == SecretChange::Rotated) => {
+                    Ok(planned)
+                        if planned.iter().any(|secret| secret.change == SecretChange::Rotated) =>
+                    {
                         self.keep_value(secret, &objection(&refusal)).await?;
                     }
                     Ok(_) => {}

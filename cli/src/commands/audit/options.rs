@@ -7,6 +7,7 @@ use clap::Args;
 use keyhole_manager::audit::{AuditConfig, MIN_FILE_BYTES};
 use keyhole_terminal::failure::Failure;
 use keyhole_terminal::text::size;
+use keyhole_terminal::text::time::parse_duration;
 
 /// The options of `keyhole manager run` for the audit.
 #[derive(Debug, Args)]
@@ -15,7 +16,7 @@ pub(crate) struct AuditOptions {
     #[arg(long, value_name = "BYTES", value_parser = size::parse)]
     audit_file_size: Option<u64>,
     /// Retention period of audit log files: 365d, 2years [default: forever]
-    #[arg(long, value_name = "TIME", value_parser = humantime::parse_duration)]
+    #[arg(long, value_name = "TIME", value_parser = parse_duration)]
     audit_keep: Option<Duration>,
     /// Syslog socket that receives a copy of the audit log, such as /dev/log
     #[arg(long, value_name = "PATH")]

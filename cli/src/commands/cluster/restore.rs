@@ -9,8 +9,8 @@ use keyhole_client::manager::ManagerClient;
 use keyhole_client::options::global::GlobalOptions;
 use keyhole_commands::cluster::lock::{print_key_instructions, show_first_key};
 use keyhole_commands::cluster::passphrase::{prompt_passphrase, read_passphrase, read_secret};
-use keyhole_domain::decode_text;
 use keyhole_domain::passphrase::whole_text;
+use keyhole_domain::{decode_text, shell_quote};
 use keyhole_manager::app;
 use keyhole_manager::seal::backup::BackupKey;
 use keyhole_manager::unlock::{FirstUnlockKey, UnlockProgram};
@@ -128,19 +128,20 @@ fn print_restored(
         time::rfc3339(taken_at.0),
         object_counts(secrets.len(), services, nodes)
     ))?;
-    let mut start = format!("keyhole manager run --data-dir {}", data_dir.display());
+    let mut start =
+        format!("keyhole manager run --data-dir {}", shell_quote(&data_dir.to_string_lossy()));
     if let Some(key) = &keys.autolock {
         let text = unlock_key_text(key.key()).map_err(Failure::new)?;
         let text = std::str::from_utf8(text.as_slice()).map_err(Failure::new)?;
         match &keys.config.unlock_with {
             Some(program) => {
                 show_first_key(console, program, text)?;
-                start += &format!(" --unlock-with {program}");
+                start += &format!(" --unlock-with {}", shell_quote(&program.to_string()));
             }
             None => print_key_instructions(console, text)?,
         }
     } else if let Some(file) = &keys.config.kek_file {
-        start += &format!(" --kek-file {}", file.display());
+        start += &format!(" --kek-file {}", shell_quote(&file.to_string_lossy()));
     }
     console.hint(&format!("Start it with: {start} --listen HOST:PORT"));
     Ok(())
@@ -193,7 +194,8 @@ async fn changes_since(
     if cluster != backup.cluster.as_str() {
         return Err(Failure::new(format!("the manager belongs to another cluster ({cluster})")));
     }
-    let mut secrets = manager.api.list_secrets(v1::ListRequest {}).await?.into_inner().secrets;
+    let mut secrets =
+        manager.api.list_secrets(v1::ListObjectsRequest::default()).await?.into_inner().secrets;
     secrets.sort_by(|a, b| natural::compare(&a.name, &b.name));
     Ok(secrets.iter().filter_map(|secret| describe_change(backup, secret)).collect())
 }

@@ -20,6 +20,7 @@ use keyhole_client::manager::ManagerClient;
 use keyhole_client::options::global::GlobalOptions;
 use keyhole_client::options::host::{ManagerAddress, UNIT_DATA_DIR, host_and_port};
 use keyhole_commands::cluster::lock;
+use keyhole_domain::shell_quote;
 use keyhole_manager::app::{self, JoinManager, ManagerConfig, StartError};
 use keyhole_manager::store::Store;
 use keyhole_manager::unlock::{FirstUnlockKey, UnlockProgram};
@@ -30,6 +31,7 @@ use keyhole_proto::v1;
 use keyhole_proto::v1::operator_client::OperatorClient;
 use keyhole_terminal::console::Console;
 use keyhole_terminal::failure::Failure;
+use keyhole_terminal::text::time::parse_duration;
 use keyhole_terminal::value::{prompt_secret, protect_process};
 use keyhole_wire::token::JoinToken;
 
@@ -64,7 +66,7 @@ pub(crate) struct ClusterJoinArgs {
     #[arg(value_name = "HOST:PORT", value_parser = host_and_port)]
     address: String,
     /// Wait this long for a manager [default: 2m in scripts, or no limit if the token has --remove-after]
-    #[arg(long, value_name = "TIME", value_parser = humantime::parse_duration, conflicts_with = "manager")]
+    #[arg(long, value_name = "TIME", value_parser = parse_duration, conflicts_with = "manager")]
     wait_timeout: Option<Duration>,
     /// Join as a manager, with the token for managers
     #[arg(long)]
@@ -125,6 +127,7 @@ impl ClusterInitArgs {
         settings.save()?;
         services::enable(MANAGER)?;
         services::wait_for_manager(console, &config.socket).await?;
+        services::warn_of_old_systemd(console);
         services::widen_apparmor_profiles(console);
         services::enable(NODE)?;
         services::wait_for_node(console, settings.node_socket()).await?;
@@ -232,10 +235,11 @@ impl NewManager {
             command += &format!(" --advertise {address}");
         }
         if let Some(file) = kek_file {
-            command += &format!(" --kek-file {}", settings.kek_file(&mut config, &file)?.display());
+            let file = settings.kek_file(&mut config, &file)?;
+            command += &format!(" --kek-file {}", shell_quote(&file.to_string_lossy()));
         }
         if let Some(program) = unlock_with {
-            command += &format!(" --unlock-with {program}");
+            command += &format!(" --unlock-with {}", shell_quote(&program.to_string()));
             settings.unlock_with(&mut config, program);
         }
         preflight::check_manager(settings)?;
@@ -295,6 +299,7 @@ impl ClusterJoinArgs {
             services::enable(MANAGER)?;
             services::wait_for_manager(console, &socket).await?;
         } else {
+            services::warn_of_old_systemd(console);
             services::widen_apparmor_profiles(console);
             services::enable(NODE)?;
             services::wait_for_node(console, settings.node_socket()).await?;

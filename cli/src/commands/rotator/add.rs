@@ -19,7 +19,9 @@ use keyhole_rotator::config::{self, Section};
 use keyhole_rotator::sources::setup::{self, Dialect, Setup, SetupMode};
 use keyhole_terminal::console::Console;
 use keyhole_terminal::failure::Failure;
+use keyhole_terminal::text::time::parse_duration;
 use keyhole_terminal::value;
+use keyhole_wire::file::read_file;
 
 use super::RotatorFiles;
 
@@ -56,7 +58,7 @@ pub(crate) struct RotatorAddArgs {
     #[arg(long, value_name = "NAME")]
     dbname: Option<String>,
     /// Time between rotations
-    #[arg(long, value_name = "TIME", default_value = "30d", value_parser = humantime::parse_duration)]
+    #[arg(long, value_name = "TIME", default_value = "30d", value_parser = parse_duration)]
     every: Duration,
     /// Local time of day for rotations
     #[arg(long, value_name = "HH:MM")]
@@ -196,8 +198,8 @@ impl RotatorAddArgs {
                 .map(|parsed| parsed.secrets)
                 .map_err(|reason| Failure::new(format!("{file}{reason}")))
         };
-        let bytes = match std::fs::read(&self.files.file) {
-            Err(error) if error.kind() == std::io::ErrorKind::NotFound => Vec::new(),
+        let bytes = match read_file(&self.files.file, config::MAX_CONFIG_BYTES) {
+            Err(error) if error.kind() == std::io::ErrorKind::NotFound => Vec::new().into(),
             read => read.map_err(|error| Failure::new(format!("cannot read {file}: {error}")))?,
         };
         let before =
@@ -246,7 +248,8 @@ impl RotatorAddArgs {
         has_section: bool,
     ) -> Result<bool, Failure> {
         let name = self.secret.as_str();
-        let secrets = manager.api.list_secrets(v1::ListRequest {}).await?.into_inner().secrets;
+        let secrets =
+            manager.api.list_secrets(v1::ListObjectsRequest::default()).await?.into_inner().secrets;
         let find = |name: &str| secrets.iter().find(|secret| secret.name == name);
         let rotations =
             manager.api.list_rotations(v1::ListRequest {}).await?.into_inner().rotations;

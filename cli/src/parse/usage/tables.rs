@@ -25,6 +25,7 @@ const JOIN_TOKEN: &str = "the token is not an argument, because other users coul
 
 /// Keyhole's verbs, each with the verbs that other tools use for it.
 pub(super) const SYNONYMS: &[(&str, &[&str])] = &[
+    ("compare", &["diff", "cmp"]),
     ("create", &["add", "new"]),
     ("history", &["versions"]),
     ("inspect", &["describe", "show", "info"]),
@@ -162,9 +163,8 @@ pub(super) const OPTIONS: &[Row] = &[
     ),
     (
         &["keyhole secret create", "keyhole secret rotate", "keyhole secret apply"],
-        &["--length", "--size", "--bytes"],
-        "--generate always gives 32 letters and digits\n\
-         for another length, pipe a value in: 'openssl rand -hex 32 | keyhole secret apply --trim-newline NAME -'",
+        &["--length", "--size", "--bytes", "--hex", "--base64"],
+        "the size is part of the form: --generate=hex:32 or --generate=base64:32, for 32 random bytes",
     ),
     (
         &["keyhole ui"],

@@ -90,6 +90,15 @@ impl Filter {
         &self.key
     }
 
+    /// The beginnings of which a name must have one. Empty if these filters may admit any name.
+    pub fn name_prefixes(filters: &[Self]) -> Vec<String> {
+        let prefixes = filters.iter().filter(|filter| filter.is_identity_filter()).map(|filter| {
+            let literal = filter.value.split(['*', '?']).next().unwrap_or_default();
+            if filter.key == "id" { "" } else { literal }
+        });
+        prefixes.map(str::to_owned).collect()
+    }
+
     /// Whether `subject` passes the filters.
     pub fn matches(filters: &[Self], subject: &FilterSubject<'_>) -> bool {
         let mut by_identity = filters.iter().filter(|f| f.is_identity_filter()).peekable();
@@ -102,7 +111,7 @@ impl Filter {
                 .all(|f| f.matches_property(subject, filters))
     }
 
-    fn is_identity_filter(&self) -> bool {
+    pub(super) fn is_identity_filter(&self) -> bool {
         matches!(self.key.as_str(), "id" | "name" | "names")
     }
 
@@ -144,6 +153,16 @@ impl Filter {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn prefixes_exclude_no_name_that_matches() {
+        let prefixes = |filters: &[&str]| {
+            Filter::name_prefixes(&Vec::from_iter(filters.iter().map(|text| text.parse().unwrap())))
+        };
+        assert_eq!(prefixes(&["name=db", "names=a?c*", "label=x"]), ["db", "a"]);
+        assert_eq!(prefixes(&["name=db", "id=abc", "name=*pw"]), ["db", "", ""]);
+        assert!(prefixes(&["label=x"]).is_empty());
+    }
 
     fn admits(filters: &[&str]) -> bool {
         let filters: Vec<Filter> = filters.iter().map(|f| f.parse().unwrap()).collect();

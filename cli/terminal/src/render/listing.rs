@@ -1,5 +1,7 @@
 //! The output of `ls` and `ps`: a table like Docker's, or the format of `--format`.
 
+use keyhole_proto::v1::{self, list_objects_request::Detail};
+
 use super::datum::Datum;
 use super::filter::Filter;
 use super::table;
@@ -26,6 +28,22 @@ pub struct ListOptions {
 }
 
 impl ListOptions {
+    /// The request for as much of the secrets or services as these options need.
+    pub fn request(&self) -> v1::ListObjectsRequest {
+        let needs_only_names =
+            self.prints_only_ids() && self.filters.iter().all(Filter::is_identity_filter);
+        v1::ListObjectsRequest {
+            name_prefixes: Filter::name_prefixes(&self.filters),
+            detail: if needs_only_names { Detail::Name } else { Detail::Summary }.into(),
+            ..Default::default()
+        }
+    }
+
+    /// Whether the output is the whole id of each object, so that no rows are needed.
+    pub fn prints_only_ids(&self) -> bool {
+        self.format() == Some("{{.ID}}")
+    }
+
     /// The format for programs, or `None` for the table for people.
     pub fn format(&self) -> Option<&str> {
         match self.format.as_deref() {

@@ -4,6 +4,18 @@
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
 use chrono::{DateTime, Datelike, Utc};
+use humantime::DurationError;
+
+/// Parses the value of an option, such as `30d`.
+pub fn parse_duration(text: &str) -> Result<Duration, String> {
+    humantime::parse_duration(text).map_err(|error| match error {
+        DurationError::UnknownUnit { unit, value, .. } if unit.is_empty() => format!(
+            "it needs a unit: {value}d for days, {value}h for hours, {value}m for minutes, or \
+             {value}s for seconds"
+        ),
+        error => error.to_string(),
+    })
+}
 
 /// Formats a time in nanoseconds since 1970-01-01 UTC as RFC 3339, with nanoseconds.
 pub fn rfc3339(nanos: u64) -> String {

@@ -49,7 +49,7 @@ impl Query {
                 query.change_row(event, &mut result)
             }
             // A request has no log index, so it is sorted with the preceding change.
-            Entry::Request(event) if !event.succeeded() && filter.actor.is_some() => {
+            Entry::Request(event) if self.lists_request(&event) => {
                 query.change_row(Event { index, ..event }, &mut result)
             }
             Entry::Gap(gap) => {
@@ -80,6 +80,15 @@ impl Query {
             result.gaps.add(gap);
         }
         Ok(QueryResult { found: rows, ..result })
+    }
+
+    /// Whoever asks about a secret sees who has tried. Other refusals, as of unknown machines, would crowd
+    /// out the changes, so they appear only for an actor.
+    fn lists_request(&self, event: &Event) -> bool {
+        if event.succeeded() {
+            return event.is_comparison();
+        }
+        self.filter.actor.is_some() || !event.facts.secrets.is_empty()
     }
 
     /// Returns an event's row if it matches and is visible. Also records in `result` any gap that

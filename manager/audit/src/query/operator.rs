@@ -1,6 +1,6 @@
 //! Finds the actions through which an operator may have learned a value.
 //!
-//! An operator knows every version that they wrote. An operator who changed a [`Route`] may have
+//! An operator knows every version that they wrote, or read with `keyhole run`. An operator who changed a [`Route`] may have
 //! redirected it to their own machine, so they may know everything delivered over it until their
 //! removal, or the end of their last login. This includes routes changed before the query's period.
 
@@ -13,8 +13,8 @@ use keyhole_state::login::PERSON_SESSION;
 use keyhole_state::{Secret, State};
 
 use super::walk::{Cause, Finding, Findings, Subject};
-use super::{Log, Query, matches_node, parse_uid};
-use crate::decode::{Entry, LineKinds};
+use super::{Log, Query, end_of_day, matches_node, parse_uid, start_of_day};
+use crate::decode::{Entry, LineKinds, Read};
 use crate::event::{Event, EventActor, Object, Rights, Route, Token};
 use crate::gap::{Gap, Gaps, Missing};
 use crate::value::{SecretRef, SecretVersionRef};
@@ -74,7 +74,7 @@ pub(super) struct OperatorHistory {
     /// Whether the operator can still issue commands.
     is_active: bool,
     pub(super) created_at: Option<u64>,
-    /// Whether they have written a value or made a backup before the period.
+    /// Whether they have written or read a value, or made a backup, before the period.
     has_earlier_values: bool,
     removed: Option<Moment>,
     /// Up to this time, some of their routes may be unknown.
@@ -90,7 +90,8 @@ pub(super) struct OperatorHistory {
     changes: Vec<Moment>,
     /// By id, for all operators.
     removals: BTreeMap<String, (Moment, Option<Rights>)>,
-    sent: Findings,
+    /// The values that they have sent or read.
+    known: Findings,
     /// The index of their first change of each route.
     routes: BTreeMap<Route, (u64, Cause)>,
     backups: Vec<Moment>,
@@ -116,7 +117,8 @@ impl OperatorHistory {
         let since = query.filter.since;
         let mut history = Self { name, since, is_active, ..Self::default() };
 
-        let line_kinds = LineKinds { reads: false, tasks: false };
+        let uid = parse_uid(&history.name);
+        let line_kinds = LineKinds { reads: uid.is_some(), tasks: false };
         let mut snapshot_at = 0;
         log.for_each(0, line_kinds, |entry| match entry {
             Entry::Change(event) | Entry::Request(event)
@@ -139,11 +141,20 @@ impl OperatorHistory {
                 }
                 history.add_gap(gap, gaps);
             }
+            Entry::Read(read) if read.login_uid == uid && read.outcome == "allowed" => {
+                history.record_read(read);
+            }
+            Entry::Gap(gap) if uid.is_some() && gap.may_hide(Missing::Reads) => {
+                let until = end_of_day(gap.until);
+                if until >= since {
+                    gaps.add(Gap { until, ..gap });
+                }
+            }
             _ => {}
         })?;
 
         // A number may also be a subject, as on GitLab.
-        history.is_active |= parse_uid(&history.name).is_some() && history.acted_as.is_empty();
+        history.is_active |= uid.is_some() && history.acted_as.is_empty();
         history.add_shared_operators();
         if snapshot_at > 0 {
             history.discard_unconfirmed(snapshot_at);
@@ -298,16 +309,25 @@ impl OperatorHistory {
         }
     }
 
+    fn record_read(&mut self, mut read: Read) {
+        self.has_events = true;
+        if read.first >= start_of_day(self.since) {
+            self.known.add(&read.take_version(), Some(&read.service), Cause::Read);
+        } else {
+            self.has_earlier_values = true;
+        }
+    }
+
     fn record_values(&mut self, event: &Event) {
         if event.action == "cluster.backup" {
             self.backups.push(Moment::from_event(event));
         }
         for value in &event.written {
-            self.sent.add(value, None, Cause::Wrote);
+            self.known.add(value, None, Cause::Wrote);
         }
         for object in &event.facts.objects {
             if let Object::Unchanged(value) = object {
-                self.sent.add(value, None, Cause::SentSame);
+                self.known.add(value, None, Cause::SentSame);
             }
         }
     }
@@ -341,9 +361,9 @@ impl OperatorHistory {
         Subject::Routes { routes, until }
     }
 
-    /// Adds the values that the operator sent, and those exposed by a backup or the manager token.
+    /// Adds the values that the operator sent or read, and those exposed by a backup or the manager token.
     pub(super) fn add_findings(mut self, state: &State, findings: &mut Findings) {
-        findings.0.append(&mut self.sent.0);
+        findings.0.append(&mut self.known.0);
         let backups: Vec<_> = self.backups.iter().map(|backup| (*backup, *backup)).collect();
         self.expose_all_secrets(state, &backups, Cause::Backup, findings);
         let tokens: Vec<_> =

@@ -5,11 +5,14 @@ use std::io;
 
 use keyhole_state::State;
 
-use super::{Log, Query, QueryResult, matches_node};
+use super::{Log, Query, QueryResult, matches_node, parse_uid};
 use crate::decode::{Entry, LineKinds, Read};
 use crate::event::{Event, Object};
 use crate::gap::{Gap, Gaps, Missing};
 use crate::value::SecretVersionRef;
+
+/// The outcome of a row of [`Query::used_grants`] that is a grant, and not a read.
+pub const NEW_GRANT: &str = "granted";
 
 const MAX_ROWS: usize = 50_000;
 const DAY_NANOS: u64 = 86_400 * 1_000_000_000;
@@ -58,6 +61,8 @@ pub struct ReadRow {
     pub hostname: String,
     pub version: u64,
     pub program: String,
+    /// The user who has started the task with `keyhole run`.
+    pub login_uid: Option<u32>,
     pub outcome: String,
     /// The secret that was opened, if a template rendered it from this one.
     pub through: Option<String>,
@@ -108,6 +113,7 @@ struct ReadKey {
     hostname: String,
     version: u64,
     program: String,
+    login_uid: Option<u32>,
     outcome: String,
     through: Option<String>,
 }
@@ -151,9 +157,10 @@ impl Query {
         log: &impl Log,
         names: &SecretNames,
     ) -> io::Result<QueryResult<Vec<ReadRow>>> {
-        self.collect_reads(log, names, |table, read, read_version| {
+        let add_read = |table: &mut _, read: &_, read_version: &_| {
             self.add_visible_rows(table, read, read_version, names);
-        })
+        };
+        self.collect_reads(log, names, add_read, |_, _| {})
     }
 
     /// Adds a row for the version that was read and for each of its inputs, as far as the filter
@@ -185,9 +192,10 @@ impl Query {
                 hostname: read.hostname.clone(),
                 version: contained.version,
                 program: read.program.clone(),
+                login_uid: read.login_uid,
                 outcome: read.outcome.clone(),
                 through: is_input.then(|| read_version.secret.clone()),
-                ..ReadKey::new(contained, read, names)
+                ..ReadKey::new(contained, &read.service, names)
             };
             if table.has_room_for(&key) {
                 table.add(key, read);
@@ -197,21 +205,34 @@ impl Query {
         }
     }
 
-    /// The secrets that each service has read directly. The rows identify only the service and the
-    /// secret.
+    /// The secrets that each service has read directly, and with the outcome [`NEW_GRANT`] those that it
+    /// was granted within the period. The rows identify only the service and the secret.
     pub fn used_grants(
         &self,
         log: &impl Log,
         names: &SecretNames,
     ) -> io::Result<QueryResult<Vec<ReadRow>>> {
-        let mut result = self.collect_reads(log, names, |table, read, read_version| {
+        let add_read = |table: &mut ReadTable, read: &Read, read_version: &SecretVersionRef| {
             if read.outcome == "allowed"
                 && read_version.is_in(&self.scope)
                 && self.scope.has_service_named(&read.service)
             {
-                table.add(ReadKey::new(read_version, read, names), read);
+                table.add(ReadKey::new(read_version, &read.service, names), read);
             }
-        })?;
+        };
+        let add_change = |table: &mut ReadTable, event: &Event| {
+            for (service, secret) in event.new_grants() {
+                if event.at >= self.filter.since
+                    && secret.is_in(&self.scope)
+                    && self.scope.has_service_named(service)
+                {
+                    let key =
+                        ReadKey::new(&SecretVersionRef::new(secret.clone(), 0), service, names);
+                    table.add(ReadKey { outcome: NEW_GRANT.to_owned(), ..key }, &Read::default());
+                }
+            }
+        };
+        let mut result = self.collect_reads(log, names, add_read, add_change)?;
         // A removed secret has no grants.
         result.gaps.remove(REMOVED_BEFORE_REPORT);
         Ok(result)
@@ -223,6 +244,7 @@ impl Query {
         log: &impl Log,
         names: &SecretNames,
         mut add_read: impl FnMut(&mut ReadTable, &Read, &SecretVersionRef),
+        mut add_change: impl FnMut(&mut ReadTable, &Event),
     ) -> io::Result<QueryResult<Vec<ReadRow>>> {
         let filter = &self.filter;
         let since = start_of_day(filter.since);
@@ -231,7 +253,8 @@ impl Query {
         let mut departures = BTreeMap::new();
         log.for_each(since, LineKinds { reads: true, tasks: false }, |entry| match entry {
             Entry::Read(mut read) if read.first >= since && self.matches_read(&read) => {
-                let read_version = take_version(&mut read, names);
+                read.secret_id.get_or_insert_with(|| names.id_at(&read.secret, read.at).to_owned());
+                let read_version = read.take_version();
                 // The inputs of a removed secret are unknown. One of them may match the filter, or
                 // decide whether the read is in the scope.
                 let needs_inputs = self.scope.is_limited() || !filter.matches_value(&read_version);
@@ -249,6 +272,7 @@ impl Query {
                 table.gaps.add(Gap { until: end_of_day(gap.until), ..gap });
             }
             Entry::Change(event) => {
+                add_change(&mut table, &event);
                 self.track_departure(&event, &mut departures);
                 // Operators never read values, so a change must not make an actor count as known.
                 if filter.actor.is_none() && !is_subject_known {
@@ -296,7 +320,8 @@ impl Query {
         filter.service.as_ref().is_none_or(|service| *service == read.service)
             && filter.node.as_ref().is_none_or(is_node)
             && filter.actor.as_ref().is_none_or(|actor| {
-                *actor == read.service || *actor == read.program || is_node(actor)
+                let is_person = read.login_uid.is_some() && read.login_uid == parse_uid(actor);
+                *actor == read.service || *actor == read.program || is_node(actor) || is_person
             })
             && filter.until.is_none_or(|until| read.first <= until)
     }
@@ -304,12 +329,12 @@ impl Query {
 
 impl ReadKey {
     /// A key that identifies only the secret and the service.
-    fn new(read_version: &SecretVersionRef, read: &Read, names: &SecretNames) -> Self {
+    fn new(read_version: &SecretVersionRef, service: &str, names: &SecretNames) -> Self {
         Self {
             is_name_reused: names.is_reused(read_version),
             secret: read_version.secret.clone(),
             secret_id: read_version.id.clone(),
-            service: read.service.clone(),
+            service: service.to_owned(),
             ..Self::default()
         }
     }
@@ -324,6 +349,7 @@ impl ReadKey {
             hostname: self.hostname,
             version: self.version,
             program: self.program,
+            login_uid: self.login_uid,
             outcome: self.outcome,
             through: self.through,
             first: stats.first,
@@ -333,15 +359,16 @@ impl ReadKey {
     }
 }
 
-/// Moves the fields that identify the secret and its version out of `read`.
-fn take_version(read: &mut Read, names: &SecretNames) -> SecretVersionRef {
-    let id = read.secret_id.take().unwrap_or_else(|| names.id_at(&read.secret, read.at).to_owned());
-    SecretVersionRef {
-        secret: std::mem::take(&mut read.secret),
-        id,
-        version: read.version,
-        pinned: false,
-        inputs: std::mem::take(&mut read.inputs),
-        field_of: read.field_of.take(),
+impl Read {
+    /// Moves out the fields that identify the secret and its version.
+    pub(super) fn take_version(&mut self) -> SecretVersionRef {
+        SecretVersionRef {
+            secret: std::mem::take(&mut self.secret),
+            id: self.secret_id.take().unwrap_or_default(),
+            version: self.version,
+            pinned: false,
+            inputs: std::mem::take(&mut self.inputs),
+            field_of: self.field_of.take(),
+        }
     }
 }

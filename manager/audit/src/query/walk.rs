@@ -23,6 +23,8 @@ pub enum Cause {
     Delivered,
     Wrote,
     SentSame,
+    /// A task that they have started with `keyhole run` opened it.
+    Read,
     ChangedService,
     ChangedTemplate,
     RolledBack,
@@ -39,6 +41,7 @@ impl fmt::Display for Cause {
             Self::Delivered => "",
             Self::Wrote => "wrote it",
             Self::SentSame => "sent the same value",
+            Self::Read => "read it with keyhole run",
             Self::ChangedService => "changed the service",
             Self::ChangedTemplate => "changed its template",
             Self::RolledBack => "rolled it back",

@@ -1,10 +1,12 @@
 //! Lists what a command changes.
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 use std::fmt::Display;
 use std::time::{Duration, UNIX_EPOCH};
 
-use keyhole_domain::{Labels, NodeId, ReadPattern, SecretId, ServiceId, TaskId, UpdateConfig};
+use keyhole_domain::{
+    Labels, NodeId, OnRotate, ReadPattern, SecretId, ServiceId, TaskId, UpdateConfig,
+};
 use keyhole_state::{
     ClusterChange, Command, CommandEffects, GrantRequest, NewNode, NewTemplate, NodeChange,
     Outcome, RowKey, ServiceChange, ServiceRequest, State,
@@ -12,6 +14,9 @@ use keyhole_state::{
 
 use crate::event::{Change, ChangeKind, Grant, ServiceRef};
 use crate::value::SecretRef;
+
+/// A restarted manager must find the same facts in the lines that an earlier release has written.
+const ON_ROTATE_LEVEL: u32 = 7;
 
 /// The changes of one command, and the secrets that they mention.
 #[derive(Debug, Default)]
@@ -96,7 +101,7 @@ impl ChangeList {
             Command::ForgetOrigin { .. } => self.add(None, ChangeKind::OriginRemoved),
             Command::SetSecretLabels { id, labels, .. } => {
                 if let Some(secret) = state.secrets().get(id) {
-                    self.add_label_keys(None, &secret.labels, labels);
+                    self.add_label_keys(None, secret.labels.as_map(), labels.as_map());
                 }
             }
             Command::SetExpiry { at, .. } => {
@@ -195,7 +200,14 @@ impl ChangeList {
         self.add_items(service, "option", any_node(before), any_node(next));
         self.add_items(service, "pods", &before.pods, &next.pods);
         self.add_items(service, "update", &update_items(before.update), &update_items(next.update));
-        self.add_label_keys(service, &before.labels, &next.labels);
+        let [mut before, mut next] = [before, next].map(|spec| spec.labels.as_map().clone());
+        if state.level() >= ON_ROTATE_LEVEL {
+            let (before, after) = (before.remove(OnRotate::LABEL), next.remove(OnRotate::LABEL));
+            if before != after {
+                self.add(service, ChangeKind::OnRotate { before, after });
+            }
+        }
+        self.add_label_keys(service, &before, &next);
     }
 
     /// The grants of `spec` that `other` does not have. Their secrets are added to those of the
@@ -284,8 +296,12 @@ impl ChangeList {
         }
     }
 
-    fn add_label_keys(&mut self, service: Option<&str>, before: &Labels, next: &Labels) {
-        let [before, next] = [before, next].map(Labels::as_map);
+    fn add_label_keys(
+        &mut self,
+        service: Option<&str>,
+        before: &BTreeMap<String, String>,
+        next: &BTreeMap<String, String>,
+    ) {
         for key in before.keys().filter(|key| !next.contains_key(*key)) {
             self.add(service, ChangeKind::LabelRemoved { key: key.clone() });
         }

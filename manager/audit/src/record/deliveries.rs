@@ -111,6 +111,7 @@ impl<'a> Footprint<'a> {
             | Command::ReturnNode { .. }
             | Command::ForgetExpiredNodes
             | Command::ShowGroupToken { .. }
+            | Command::AbandonReplicas { .. }
             | Command::OpenWindow { .. }
             | Command::WakeRollouts { .. }
             | Command::ConfirmRevocations { .. }

@@ -25,7 +25,9 @@ pub(super) fn action(command: &Command) -> Option<&'static str> {
         Command::UpdateFallback(update) => match update.decision {
             FallbackDecision::Begin => "service.fallback",
             FallbackDecision::Attempt => "service.fallback-attempt",
-            FallbackDecision::AttemptFailed => "service.fallback-continue",
+            FallbackDecision::AttemptFailed | FallbackDecision::AttemptInterrupted => {
+                "service.fallback-continue"
+            }
             FallbackDecision::End => "service.fallback-end",
         },
         Command::RenderFallback(_) => "service.fallback-render",
@@ -40,7 +42,7 @@ pub(super) fn action(command: &Command) -> Option<&'static str> {
         Command::RemoveSecret { .. } | Command::PurgeSecret { .. } => "secret.rm",
         Command::RestoreSecret { .. } => "secret.restore",
         Command::CreateService { .. } => "service.create",
-        Command::UpdateService { .. } => "service.update",
+        Command::UpdateService { .. } | Command::AbandonReplicas { .. } => "service.update",
         Command::RollbackService { .. } => "service.rollback",
         Command::OpenWindow { .. } => "service.open-window",
         Command::RemoveService { .. } => "service.rm",
@@ -201,6 +203,7 @@ pub(super) fn objects(state: &State, command: &Command) -> Vec<Object> {
             .collect(),
         Command::UpdateService { id, .. }
         | Command::RollbackService { id }
+        | Command::AbandonReplicas { id }
         | Command::OpenWindow { id }
         | Command::RemoveService { id } => vec![service(*id)],
         Command::ClaimTask { id, service: service_id, node: node_id, pod, .. } => {

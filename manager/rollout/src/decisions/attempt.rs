@@ -6,18 +6,18 @@
 //! |---|---|
 //! | a replica fails with the older versions too | that one |
 //! | there is new [`Evidence`] | one that can be spared |
-//! | the schedule is due | one that can be spared, and has a check |
+//! | the schedule is due | one that can be spared |
 //!
 //! Invariant: while the older versions work, the number of attempts is bounded.
 
 use std::time::Duration;
 
-use keyhole_domain::{FailureAction, Timestamp};
-use keyhole_state::{Fallback, FallbackDecision, Finding, FindingKind, changed_values};
+use keyhole_domain::FailureAction;
+use keyhole_state::{Fallback, FallbackDecision, Finding, FindingKind};
 
 use super::phase::Phase;
-use crate::facts::{AttemptFacts, Condition, Evidence, Facts, ReplicaFacts};
-use crate::status::finding;
+use crate::facts::{AttemptFacts, AttemptStage, Condition, Evidence, Facts, ReplicaFacts};
+use crate::status::{Status, finding};
 
 /// The times from a recovery to the next attempt.
 pub(super) const SCHEDULE: [Duration; 5] = [
@@ -29,17 +29,15 @@ pub(super) const SCHEDULE: [Duration; 5] = [
 ];
 /// A single replica is down during each attempt, so it gets only this many of them.
 const ATTEMPTS_WITH_OUTAGE: usize = 2;
-/// After a relapse, the schedule skips at least this many attempts.
-const SKIPPED_AFTER_RELAPSE: usize = 3;
 /// The schedule and its attempts are over after this time. Evidence is not new for longer, either. So an
 /// upgrade disturbs no fallback that people have lived with.
 const SCHEDULE_END: Duration = Duration::from_secs(90 * 60);
 /// The time for which a replica fails with the older versions before the first attempt.
-const FIRST_FAILURE_DELAY: Duration = Duration::from_secs(10);
-/// The time for the first attempt to become healthy.
-const FIRST_TIMEOUT: Duration = Duration::from_secs(30);
-/// Both times double with each failed attempt, up to this.
-const MAX_DOUBLED: Duration = Duration::from_secs(600);
+pub(crate) const FIRST_FAILURE_DELAY: Duration = Duration::from_secs(10);
+/// It doubles with each failed attempt, up to this.
+const MAX_FAILURE_DELAY: Duration = Duration::from_secs(600);
+/// An attempt waits at least this long for the first verdict of a check.
+const MIN_START_TIMEOUT: Duration = Duration::from_secs(30);
 
 /// The replica that should begin an attempt now, and why.
 pub(super) fn trigger(
@@ -52,56 +50,46 @@ pub(super) fn trigger(
     if let Some(failure) = failure_with_older_versions(facts, fallback, phase, pause) {
         return Some(failure);
     }
-    let reason = match new_evidence(facts, fallback) {
+    let reason = match new_evidence(facts) {
         Some(Evidence::ProvenElsewhere) => "another service works with the current version",
         Some(Evidence::FurtherFallback) => "another secret has fallen back too",
         Some(Evidence::Expiry) => "an older version has expired",
         None if time_to_next(facts, phase)?.is_zero() => "the next attempt is due",
         None => return None,
     };
+    // A replica that has just started may be part of a deployment, which stops the next one soon.
+    if serving(facts).any(|replica| replica.is_restartable && replica.status != Status::Passed) {
+        return None;
+    }
     Some(finding(&spare_replica(facts, phase)?.id, FindingKind::Monitored, Some(reason)))
 }
 
 /// How long it is until the schedule's next attempt. `None` if it has none.
 pub(crate) fn time_to_next(facts: &Facts<'_>, phase: &Phase) -> Option<Duration> {
     let fallback = facts.state.active_fallback(facts.service)?;
-    let is_checked = spare_replica(facts, phase)?.is_checked;
+    spare_replica(facts, phase)?;
     let schedule =
         if serving(facts).count() > 1 { &SCHEDULE } else { &SCHEDULE[..ATTEMPTS_WITH_OUTAGE] };
-    let position = skipped(facts, fallback).saturating_add(fallback.failed_attempts as usize);
+    let position = facts.history.schedule_position as usize;
     // The recovery is the end of the last batch, which may be the one that this poll has seen pass.
-    let has_steps = !facts.history.steps.is_empty();
+    let has_steps = !facts.progress.steps.is_empty();
     let recovered_for =
-        if has_steps { Duration::ZERO } else { facts.now.since(facts.history.active_at) };
+        if has_steps { Duration::ZERO } else { facts.now.since(facts.progress.active_at) };
     let left = schedule.get(position)?.saturating_sub(recovered_for);
-    (is_checked && facts.now.since(fallback.at) + left < SCHEDULE_END).then_some(left)
+    (facts.now.since(fallback.at) + left < SCHEDULE_END).then_some(left)
 }
 
-/// A new fallback counts its attempts from zero. But after a *relapse*, in which the next replica has
-/// failed after a successful attempt, the schedule goes on with a delay longer than the versions' age.
-fn skipped(facts: &Facts<'_>, fallback: &Fallback) -> usize {
-    let changes = Vec::from_iter(facts.rollout.changes());
-    let is_relapse = changes.windows(3).any(|row| {
-        let is_end = !row[1].is_canary && !row[1].is_fallback;
-        row[0].is_canary && is_end && row[2].is_fallback && row[1].secrets == row[0].secrets
-    });
-    if !is_relapse {
-        return 0;
-    }
-    let created = changed_values(&fallback.versions).filter_map(|older| {
-        let secret = facts.state.secrets().get(&older.secret)?;
-        Some(secret.versions.get(secret.current)?.created_at)
-    });
-    let age = fallback.at.since(created.max().unwrap_or_default());
-    SCHEDULE.partition_point(|delay| *delay <= age).max(SKIPPED_AFTER_RELAPSE)
+/// Whether the schedule would go on if more replicas served.
+pub(crate) fn awaits_replicas(facts: &Facts<'_>, fallback: &Fallback) -> bool {
+    facts.service.spec.on_rotate().is_some()
+        && facts.service.spec.update.failure_action.is_none()
+        && serving(facts).count() < 2
+        && (facts.history.schedule_position as usize) < SCHEDULE.len()
+        && facts.now.since(fallback.at) < SCHEDULE_END
 }
 
-fn new_evidence(facts: &Facts<'_>, fallback: &Fallback) -> Option<Evidence> {
-    // A rollout remembers four changes, so the last attempt may be before the oldest of them.
-    let earlier = &facts.rollout.earlier;
-    let forgotten = if fallback.failed_attempts > 0 { earlier.first() } else { None };
-    let last_attempt = earlier.iter().rfind(|change| change.is_canary).or(forgotten);
-    let tried_at = last_attempt.map_or(Timestamp::default(), |change| change.at);
+fn new_evidence(facts: &Facts<'_>) -> Option<Evidence> {
+    let tried_at = facts.history.last_attempt_at.unwrap_or_default();
     let mut evidence = facts.evidence.iter();
     Some(evidence.find(|(_, at)| *at > tried_at && facts.now.since(*at) < SCHEDULE_END)?.0)
 }
@@ -117,7 +105,7 @@ fn spare_replica<'a>(facts: &'a Facts<'_>, phase: &Phase) -> Option<&'a ReplicaF
         None => 2,
     };
     let has_canary =
-        facts.rollout.change.is_canary || facts.replicas.all.iter().any(|one| one.is_canary);
+        facts.rollout.change.is_preview() || facts.replicas.all.iter().any(|one| one.is_canary);
     let can_spare_one = *phase == Phase::Healthy && serving(facts).count() >= min_serving;
     if !can_spare_one || has_canary || spec.on_rotate().is_none() {
         return None;
@@ -139,9 +127,9 @@ fn failure_with_older_versions(
     pause: Option<&Finding>,
 ) -> Option<Finding> {
     let rollout = facts.rollout;
-    let is_due = facts.now.since(rollout.change.at) >= doubled(FIRST_FAILURE_DELAY, fallback);
+    let is_due = facts.now.since(rollout.change.at) >= failure_delay(fallback);
     // Another change may be the cause of a failure, and gets its verdict first.
-    let is_other_change_open = rollout.change.is_canary
+    let is_other_change_open = rollout.change.is_preview()
         || (matches!(phase, Phase::Waiting(_)) && !rollout.last_working.is_empty());
     if !is_due || is_other_change_open {
         return None;
@@ -163,12 +151,43 @@ pub(super) fn verdict(
     if let Some(witness) = &attempt.witness {
         return Some((FallbackDecision::End, finding(witness, FindingKind::Monitored, None)));
     }
-    let waited = facts.now.since(facts.rollout.change.at).saturating_sub(attempt.monitor);
-    let is_overdue = waited > doubled(FIRST_TIMEOUT, facts.service.fallback.as_deref()?);
-    let timeout = is_overdue.then(|| finding(&attempt.replica, FindingKind::Unhealthy, None));
-    Some((FallbackDecision::AttemptFailed, attempt.failure.clone().or(timeout)?))
+    if let Some(failure) = &attempt.failure {
+        return Some((FallbackDecision::AttemptFailed, failure.clone()));
+    }
+    let (waited, timeout) = match (attempt.stage, attempt.good_start) {
+        (AttemptStage::Healthy, _) => return None,
+        (AttemptStage::Waiting(_) | AttemptStage::Interrupted, _)
+            if !facts.unresponsive.is_empty() =>
+        {
+            return None;
+        }
+        (AttemptStage::Interrupted, _) => return Some(interruption(facts, attempt)),
+        (AttemptStage::Starting(waited), Some(good_start)) => {
+            (waited, good_start.saturating_mul(2).max(MIN_START_TIMEOUT))
+        }
+        (AttemptStage::Starting(waited) | AttemptStage::Waiting(waited), _) => {
+            (waited, Duration::MAX)
+        }
+    };
+    let timeout = timeout.min(facts.replicas.late_after());
+    if waited <= timeout {
+        return None;
+    }
+    let detail = format!("no verdict within {} s", timeout.as_secs());
+    let failure = finding(&attempt.replica, FindingKind::Unhealthy, Some(&detail));
+    Some((FallbackDecision::AttemptFailed, failure))
 }
 
-fn doubled(first: Duration, fallback: &Fallback) -> Duration {
-    first.saturating_mul(2_u32.saturating_pow(fallback.failed_attempts)).min(MAX_DOUBLED)
+fn interruption(facts: &Facts<'_>, attempt: &AttemptFacts) -> (FallbackDecision, Finding) {
+    let decision = if facts.state.stores_rollout_history() {
+        FallbackDecision::AttemptInterrupted
+    } else {
+        FallbackDecision::AttemptFailed
+    };
+    (decision, finding(&attempt.replica, FindingKind::Missing, Some("it was stopped or replaced")))
+}
+
+fn failure_delay(fallback: &Fallback) -> Duration {
+    let factor = 2_u32.saturating_pow(fallback.failed_attempts);
+    FIRST_FAILURE_DELAY.saturating_mul(factor).min(MAX_FAILURE_DELAY)
 }

@@ -61,7 +61,7 @@ fn has_passed_before(facts: &Facts<'_>, step: &Step) -> bool {
 
 /// What is recorded of a step that stays in the batch. A step outlives a new change, so that a second
 /// bad value hits the same replica.
-fn carry_over(facts: &Facts<'_>, StepFacts { step, occupant, status }: &StepFacts) -> Step {
+fn carry_over(facts: &Facts<'_>, StepFacts { step, occupant, status, .. }: &StepFacts) -> Step {
     match (status, occupant) {
         (Status::Silent(_), _) => step.clone(),
         // No node is busy with a failed order, so it counts as refused, and a rollback can withdraw it.
@@ -74,6 +74,11 @@ fn carry_over(facts: &Facts<'_>, StepFacts { step, occupant, status }: &StepFact
             replica.order.clone()
         }
         // It goes on waiting for its slot, but now for the new change.
-        _ => Step { change: facts.rollout.change.revision.index, refusal: None, ..step.clone() },
+        _ => Step {
+            change: facts.rollout.change.revision.index,
+            refusal: None,
+            repeats: 0,
+            ..step.clone()
+        },
     }
 }

@@ -5,7 +5,7 @@
 use std::collections::BTreeSet;
 
 use keyhole_domain::FailureAction;
-use keyhole_state::{FallbackDecision, Finding, ReplicaRef, RolloutProgress};
+use keyhole_state::{ChangeKind, FallbackDecision, Finding, ReplicaRef, RolloutProgress};
 
 use super::attempt;
 use super::phase::Phase;
@@ -14,11 +14,17 @@ use crate::facts::{Facts, StepFacts};
 /// Records whether the latest change works, which rules a fallback out. `is_proven` lasts only while it
 /// has a witness. `has_succeeded` is final, because a command may have reported it.
 pub(super) fn record_proof(facts: &Facts<'_>, phase: &Phase, progress: &mut RolloutProgress) {
-    let is_recorded = facts.service.spec.on_rotate().is_some() && !facts.rollout.change.is_canary;
+    let is_recorded =
+        facts.service.spec.on_rotate().is_some() && !facts.rollout.change.is_preview();
     if is_recorded {
         let replicas = &facts.replicas.all;
         let may_witness_be_silent = progress.is_proven && facts.unreported_tasks > 0;
-        let has_witness = replicas.iter().any(|replica| replica.has_proven);
+        // A canary does not have the current version of its secret, which may still need its proof.
+        let mut on_trial = facts.state.canary_versions();
+        let is_covered =
+            on_trial.any(|(secret, _)| facts.rollout.last_working.contains_key(&secret.id));
+        let has_witness =
+            replicas.iter().any(|replica| replica.has_proven && !(replica.is_canary && is_covered));
         let has_passed = replicas.iter().any(|replica| replica.has_passed && !replica.is_outdated);
         progress.is_proven = has_witness || may_witness_be_silent;
         progress.has_succeeded |= *phase == Phase::Healthy && (has_witness || has_passed);
@@ -63,11 +69,12 @@ pub(crate) fn can_fall_back(
 ) -> bool {
     // The platform may refuse an order before the program has seen the value.
     let replica = facts.replicas.in_slot(&cause.replica);
-    let is_untouched =
-        replica.is_some_and(|replica| replica.id.run == cause.replica.run && !replica.has_received);
+    let is_untouched = replica.is_some_and(|replica| {
+        replica.id.run == cause.replica.run && !(replica.has_received || replica.has_read)
+    });
     let has_witness = progress.is_proven && !may_be_lucky_attempt(facts);
     cause.may_be_due_to_value()
-        && !(is_untouched || has_witness || facts.rollout.change.is_canary)
+        && !(is_untouched || has_witness || facts.rollout.change.is_preview())
         && facts.service.spec.on_rotate().is_some()
         && !facts.state.fallback_targets(facts.rollout, progress, facts.now).is_empty()
 }
@@ -75,11 +82,7 @@ pub(crate) fn can_fall_back(
 /// Whether the latest change has ended a fallback whose older versions still worked. A bad value may
 /// survive one of several attempts, so that replica does not keep the service from falling back again.
 fn may_be_lucky_attempt(facts: &Facts<'_>) -> bool {
-    let follows_attempt = match &facts.rollout.earlier[..] {
-        [earlier @ .., last] => last.is_canary && earlier.iter().any(|change| change.is_fallback),
-        [] => false,
-    };
-    follows_attempt && !facts.have_older_versions_failed
+    facts.history.kind == ChangeKind::AttemptPassed && !facts.have_older_versions_failed
 }
 
 /// Those that have crashed or are offline count too. So does the old pod of a Deployment that rolls.

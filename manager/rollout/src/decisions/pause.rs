@@ -18,15 +18,15 @@ use crate::facts::{Facts, RECOVERY_PERIOD};
 /// | no replica is left to update | ends |
 pub(super) fn decide(facts: &Facts<'_>, batch: &Batch, cause: Option<&Finding>) -> Option<Finding> {
     let has_steps = !batch.steps.is_empty();
-    let mut pause = facts.history.pause.clone();
+    let mut pause = facts.progress.pause.clone();
     if cause.is_none() && !has_steps && has_outlasted_failures(facts) {
         pause = None;
     }
     if has_steps || facts.replicas.is_any_pending() {
         // `rotate --now` has revoked the old value, so a pause would protect nobody.
-        return if facts.rollout.change.is_urgent { pause } else { pause.or(cause.cloned()) };
+        return if facts.rollout.change.is_urgent() { pause } else { pause.or(cause.cloned()) };
     }
-    let are_all_reported = facts.history.skipped == 0 && facts.unresponsive.is_empty();
+    let are_all_reported = facts.progress.skipped == 0 && facts.unresponsive.is_empty();
     if are_all_reported || facts.service.spec.on_rotate().is_none() { None } else { pause }
 }
 
@@ -35,6 +35,6 @@ pub(super) fn decide(facts: &Facts<'_>, batch: &Batch, cause: Option<&Finding>) 
 fn has_outlasted_failures(facts: &Facts<'_>) -> bool {
     let period = facts.longest_crashed_run.saturating_mul(2).max(RECOVERY_PERIOD);
     let mut replicas = facts.replicas.all.iter();
-    facts.history.failure.is_none()
+    facts.progress.failure.is_none()
         && replicas.any(|replica| replica.has_proven && replica.unchanged_for >= period)
 }

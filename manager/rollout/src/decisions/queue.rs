@@ -21,7 +21,7 @@ pub(super) fn order_requeued(facts: &Facts<'_>, batch: &mut Batch) {
     let spec = &facts.service.spec;
     let (at_once, mut serving): (Vec<_>, Vec<_>) =
         requeued.drain(..).partition(|(_, replica)| match replica.condition {
-            _ if facts.rollout.change.is_urgent => true,
+            _ if facts.rollout.change.is_urgent() => true,
             Condition::Unhealthy | Condition::Down => true,
             // During a reload, it still serves.
             Condition::Starting | Condition::Unknown => spec.restarts(),
@@ -29,9 +29,10 @@ pub(super) fn order_requeued(facts: &Facts<'_>, batch: &mut Batch) {
         });
     steps.extend(at_once.iter().map(|(_, replica)| new_step(replica)));
 
-    // Those that serve wait for all other steps. A restart also waits for the replicas that are down.
+    // Those that serve wait for all other steps, and for the replicas that have less to lose.
     if steps.is_empty() {
-        if spec.restarts() && facts.replicas.pending().any(is_down) {
+        let mut pending = facts.replicas.pending();
+        if pending.any(|replica| if spec.restarts() { is_down(replica) } else { replica.is_hurt }) {
             return;
         }
         // Those that have been healthy for the shortest time go first.
@@ -71,7 +72,7 @@ pub(super) fn order_next(facts: &Facts<'_>, batch: &mut Batch) -> bool {
 /// 3. A batch of healthy replicas, if no replica is awaited.
 /// 4. A batch of replicas that are starting, because they may hang on their old version.
 fn next_restarts<'a>(facts: &Facts<'_>, mut queue: Queue<'a>, batch: &Batch) -> Queue<'a> {
-    if facts.rollout.change.is_urgent {
+    if facts.rollout.change.is_urgent() {
         queue.retain(|replica| replica.condition != Condition::Unknown);
         return queue;
     }
@@ -97,7 +98,7 @@ fn next_restarts<'a>(facts: &Facts<'_>, mut queue: Queue<'a>, batch: &Batch) -> 
 
 /// A notified replica keeps running, so one success is enough to notify all others together.
 fn next_notifications<'a>(facts: &Facts<'_>, mut queue: Queue<'a>, batch: &Batch) -> Queue<'a> {
-    if facts.rollout.change.is_urgent {
+    if facts.rollout.change.is_urgent() {
         return queue;
     }
     if queue.iter().any(|replica| replica.is_canary) {
@@ -111,12 +112,14 @@ fn next_notifications<'a>(facts: &Facts<'_>, mut queue: Queue<'a>, batch: &Batch
         return queue;
     }
 
-    // A replica that has failed already has the least to lose. Otherwise, a healthy server that
-    // uses the secret gives the best evidence.
+    // A replica that is broken has the least to lose, and then one that has failed, or may be failing its
+    // attempt. Otherwise, a healthy server that uses the secret gives the best evidence.
     queue.sort_by_key(|replica| {
         let is_healthy = replica.condition == Condition::Healthy;
+        let is_suspect = replica.has_failed || replica.comes_from_attempt(facts.rollout);
+        let is_broken = replica.is_hurt || (is_suspect && !is_healthy);
         let evidence = (!replica.is_job, is_healthy, replica.is_outdated, replica.received_at);
-        Reverse((replica.has_failed, evidence))
+        Reverse((is_broken, is_suspect, evidence))
     });
     // That is all of them, unless `--update-parallelism` is set.
     let size = facts.service.spec.update.notification_batch_size();
@@ -130,5 +133,10 @@ fn is_down(replica: &ReplicaFacts) -> bool {
 
 fn new_step(replica: &ReplicaFacts) -> StepFacts {
     let status = Status::Waiting(finding(&replica.id, FindingKind::Stopping, None));
-    StepFacts { step: replica.order.clone(), occupant: Some(replica.clone()), status }
+    StepFacts {
+        step: replica.order.clone(),
+        occupant: Some(replica.clone()),
+        status,
+        down_since: None,
+    }
 }

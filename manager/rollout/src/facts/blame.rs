@@ -20,14 +20,15 @@ pub(super) const CRASH_LOOP_PERIOD: Duration = Duration::from_secs(60);
 
 /// The one definition of a crash, on which faults and crash loops build.
 pub(super) fn is_crash(poll: Poll<'_>, exit: &Exit) -> bool {
-    let is_in_place = suspect(poll, exit).is_some_and(|change| exit.receipt.began_before(change));
+    let is_in_place =
+        || suspect(poll, exit).is_some_and(|change| exit.receipt.began_before(change));
     let in_slot = poll.observed.exits.iter().filter(|other| other.id.is_same_slot(&exit.id));
     let rounds = in_slot.filter(|other| other.is_restarted);
     match exit.status {
         ExitStatus::Stopped => false,
         status if status.is_error() => true,
         // A program that was running before a change has no other reason to exit.
-        ExitStatus::Unknown if is_in_place => true,
+        ExitStatus::Unknown if is_in_place() => true,
         // A unit whose probe fails exits with 0 or SIGTERM. Only its restart policy tells.
         _ => exit.is_restarted && rounds.count() >= REPEATED_EXITS,
     }
@@ -58,7 +59,7 @@ pub(super) fn received_changes(
 ) -> impl Iterator<Item = &RolloutChange> {
     let mut changes = poll.rollout.changes().rev();
     // Skip the latest if it is only a placeholder, or has changed only the files of a canary.
-    if poll.rollout.is_idle() || (poll.rollout.change.is_canary && !poll.is_canary(task)) {
+    if poll.rollout.is_idle() || (poll.rollout.change.is_preview() && !poll.is_canary(task)) {
         changes.next();
     }
     changes.filter(move |change| receipt.includes(change))

@@ -16,7 +16,7 @@ use super::poll::Poll;
 use super::replica::{Condition, ReplicaFacts, Replicas};
 use super::slot::{self, occupants_of_steps};
 use super::successor::{is_removed, needs_successor};
-use crate::observation::ExitStatus;
+use crate::observation::{Exit, ExitStatus};
 use crate::status::Status;
 
 /// A failure is over when the service has been healthy for this long.
@@ -87,14 +87,58 @@ fn is_cured(
         && failure.finding.replica.platform != Platform::Job
 }
 
+/// Whether all that has failed serves again. The record stays for a while, in case it fails once more.
+pub(super) fn serves_again(
+    poll: Poll<'_>,
+    replicas: &Replicas,
+    failure: &ServiceFailure,
+    faults: &[Fault],
+) -> bool {
+    let failed = &failure.finding;
+    // A job never serves, and failing workers show only with the next requests.
+    if failed.replica.platform == Platform::Job
+        || (failed.kind == FindingKind::KeepsExiting
+            && failure.lost.is_empty()
+            && !poll.is_in_fallback())
+    {
+        return false;
+    }
+    // One crash may have had any cause. But a value that has crashed twice may take as long again.
+    let crashes = poll
+        .observed
+        .exits
+        .iter()
+        .filter(|exit| exit.receipt.includes(&poll.rollout.change) && is_crash(poll, exit));
+    let mut lives = Vec::from_iter(crashes.map(Exit::time_with_receipt));
+    lives.sort();
+    let min_life = lives.iter().nth_back(1).map_or_default(|life| life.saturating_mul(2));
+    let is_back = |replica: &ReplicaFacts| {
+        replica.status == Status::Passed && replica.report.time_with_receipt() >= min_life
+    };
+
+    let last_crash = last_crash(poll).unwrap_or_default();
+    // With other files, a unit or container that has to return is among the lost ones.
+    let is_superseded = failed.replica.has_stable_name() && failure.change != poll.rollout.change;
+    let is_witness = |replica: &&ReplicaFacts| {
+        is_superseded
+            || replica.id.is_same_slot(&failed.replica)
+            || replica.started_at >= last_crash
+    };
+    let lost = slot::lost(poll, replicas, Some(failure));
+    faults.iter().all(|fault| fault.has_exited)
+        && lost.iter().all(|slot| slot.occupant.as_ref().is_some_and(is_back))
+        && replicas.in_slot(&failed.replica).is_none_or(is_back)
+        && replicas.servers().filter(is_witness).any(is_back)
+}
+
 /// A change has not caused a crash loop that was under way just before it, and had not been cured.
 pub(super) fn was_crashing_before(poll: Poll<'_>, fault: &Fault) -> bool {
     let earlier_crashes = poll.observed.exits.iter().filter(|exit| {
-        is_crash(poll, exit)
-            && !exit.receipt.includes(&fault.change)
+        !exit.receipt.includes(&fault.change)
             && exit.at > poll.rollout.progress.judged_until
             && exit.at <= fault.started_at
             && fault.change.at.since(exit.at) < CRASH_LOOP_PERIOD
+            && is_crash(poll, exit)
     });
     is_crash_loop(&fault.finding.replica, &Vec::from_iter(earlier_crashes))
 }

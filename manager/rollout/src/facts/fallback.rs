@@ -60,7 +60,7 @@ pub(super) fn have_older_versions_failed(poll: Poll<'_>, replicas: &Replicas) ->
     let worked_at = with_older.map(|replica| replica.started_at).max().unwrap_or_default();
     let exits = poll.observed.exits.iter().filter(|exit| exit.at > worked_at);
     let mut failed = exits.filter(|exit| is_crash(poll, exit) || exit.needs_start());
-    failed.any(|exit| suspect(poll, exit).is_some_and(|change| change.is_fallback))
+    failed.any(|exit| suspect(poll, exit).is_some_and(|change| change.gives_older_versions()))
         || replicas.servers().any(|replica| is_unhealthy_with_older_versions(poll, replica))
 }
 

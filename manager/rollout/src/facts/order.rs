@@ -15,6 +15,7 @@ pub(super) fn order(poll: Poll<'_>, run: &ReplicaRef, first_read_after: Option<D
         change: poll.rollout.change.revision.index,
         refusal: None,
         first_read_millis: first_read_after.and_then(|time| time.as_millis().try_into().ok()),
+        repeats: 0,
     };
     // The replacement of a canary pod would get the current version.
     if step.is_eviction() && poll.is_canary(run.task) { step.restarting_in_place() } else { step }

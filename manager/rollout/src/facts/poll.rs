@@ -1,7 +1,7 @@
 //! The inputs of one assessment, and what the cluster's state says about a replica.
 
 use keyhole_domain::{OnRotate, TaskId};
-use keyhole_state::{Platform, ReplicaRef, Rollout, Service, State};
+use keyhole_state::{Platform, ReplicaRef, Rollout, RolloutHistory, Service, State};
 
 use crate::observation::Observation;
 
@@ -20,6 +20,10 @@ impl Poll<'_> {
         self.service.spec.restarts()
     }
 
+    pub(super) fn history(self) -> RolloutHistory {
+        self.state.rollout_history(self.service, self.rollout)
+    }
+
     pub(super) fn is_in_fallback(self) -> bool {
         self.state.active_fallback(self.service).is_some()
     }
@@ -33,7 +37,7 @@ impl Poll<'_> {
         }
     }
 
-    /// Whether a task gets versions before the others, as a canary or in an attempt.
+    /// Whether a task has a canary version.
     pub(super) fn is_canary(self, task: TaskId) -> bool {
         let mut canaries = self.state.canary_versions().flat_map(|(_, version)| &version.canaries);
         canaries.any(|canary| canary.task == task)

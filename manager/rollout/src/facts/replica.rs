@@ -3,7 +3,7 @@
 use std::time::Duration;
 
 use keyhole_domain::Timestamp;
-use keyhole_state::{FindingKind, Platform, ReplicaRef, RolloutChange, Step};
+use keyhole_state::{ChangeKind, FindingKind, Platform, ReplicaRef, Rollout, RolloutChange, Step};
 
 use super::order::order;
 use super::poll::Poll;
@@ -46,6 +46,8 @@ pub(crate) struct ReplicaFacts {
     pub(crate) is_canary: bool,
     /// Whether the recorded failure began in its slot.
     pub(crate) has_failed: bool,
+    /// Whether a failure is recorded, and it turned unhealthy after it had last received files while running.
+    pub(crate) is_hurt: bool,
 
     /// Whether its files have the latest change, and it has been notified of them or has read them.
     pub(crate) has_received: bool,
@@ -154,6 +156,16 @@ impl ReplicaFacts {
         matches!(self.condition, Condition::Unhealthy | Condition::Down)
     }
 
+    /// How long a healthy replica took to become so. It is too long if no poll has watched its start.
+    pub(crate) fn start_time(&self) -> Option<Duration> {
+        (self.condition == Condition::Healthy)
+            .then(|| self.report.health_since.since(self.started_at))
+    }
+
+    pub(crate) fn comes_from_attempt(&self, rollout: &Rollout) -> bool {
+        comes_from_attempt(rollout, &self.report)
+    }
+
     /// Whether it began before this change, and has not received it since.
     pub(crate) fn has_missed(&self, change: &RolloutChange) -> bool {
         self.report.receipt.began_before(change) && !self.report.receipt.includes(change)
@@ -184,6 +196,10 @@ fn describe(
         is_restartable: poll.is_restartable(id),
         is_canary: poll.is_canary(id.task),
         has_failed: poll.has_failed(id),
+        is_hurt: poll.rollout.progress.failure.is_some()
+            && matches!(health, Health::Starting | Health::Unhealthy)
+            && receipt.first < receipt.revision
+            && report.health_since >= receipt.at,
         has_received: receipt.includes(latest),
         received_at: receipt.at,
         has_read: *has_read,
@@ -247,7 +263,7 @@ fn is_unhealthy_with_change(poll: Poll<'_>, replica: &Replica) -> bool {
 /// Whether its good health would be evidence for the change. A job may not use what it reads.
 fn can_prove(poll: Poll<'_>, replica: &Replica, is_restarting: bool) -> bool {
     // A canary or an attempt has got the same files one change earlier.
-    let preview = poll.rollout.earlier.last().filter(|change| change.is_canary);
+    let preview = poll.rollout.earlier.last().filter(|change| change.is_preview());
     let change = preview.unwrap_or(&poll.rollout.change);
     // A recycled worker passes no probe, so it proves nothing while a restart can still tell.
     let lacks_start = is_restarting && replica.receipt.began_before(change);
@@ -261,8 +277,18 @@ fn needs_update(poll: Poll<'_>, replica: &Replica) -> bool {
     if poll.restarts() {
         return replica.is_outdated && !has_outlived_failure(poll, replica);
     }
+    // After a retry, the replica of an attempt has the files already. Its step makes the others wait for it.
+    let is_untested =
+        poll.rollout.change.kind == ChangeKind::Value && comes_from_attempt(poll.rollout, replica);
     // A program that cannot be notified is no problem unless it has an old version.
-    replica.awaits_notification && (replica.refusal.is_none() || replica.is_outdated)
+    is_untested
+        || (replica.awaits_notification && (replica.refusal.is_none() || replica.is_outdated))
+}
+
+/// Whether the last files that it has received are those of an attempt.
+fn comes_from_attempt(rollout: &Rollout, replica: &Replica) -> bool {
+    let last = rollout.changes().rfind(|change| replica.receipt.includes(change));
+    last.is_some_and(|change| change.kind == ChangeKind::Attempt)
 }
 
 fn can_update(poll: Poll<'_>, replica: &Replica) -> bool {
@@ -271,10 +297,10 @@ fn can_update(poll: Poll<'_>, replica: &Replica) -> bool {
 
 /// A fallback spares a replica that has read the failed versions while it ran, and has stayed healthy.
 fn has_outlived_failure(poll: Poll<'_>, replica: &Replica) -> bool {
-    let failed = poll.rollout.changes().rfind(|change| !change.is_fallback && !change.is_canary);
+    let failed = poll.rollout.changes().rfind(|change| change.gives_current_versions());
     // A unit's probe has run only at its start, so its new workers may hang unnoticed.
     let is_probe_stale = replica.id.platform == Platform::Unit && replica.is_checked;
-    poll.rollout.change.is_fallback
+    poll.rollout.change.gives_older_versions()
         && !is_probe_stale
         && failed.is_some_and(|bad| replica.receipt.came_in_place(bad))
         && condition(poll, replica) == Condition::Healthy

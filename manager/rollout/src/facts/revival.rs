@@ -30,7 +30,7 @@ pub(super) fn orders(poll: Poll<'_>) -> Vec<Step> {
 /// | is anything else | no: Keyhole has not caused it |
 fn needs_revival(poll: Poll<'_>, exit: &Exit) -> bool {
     // Any update of the service dismisses the report, but only `--force` gives up the replica.
-    let is_dismissed = poll.service.forced_at().is_some_and(|at| at >= exit.at);
+    let is_dismissed = poll.history().abandoned_at.is_some_and(|at| at >= exit.at);
     if !exit.can_start || !exit.id.has_stable_name() || is_dismissed {
         return false;
     }
@@ -39,7 +39,7 @@ fn needs_revival(poll: Poll<'_>, exit: &Exit) -> bool {
         Some(fault) if fault.change == poll.rollout.change => false,
         // The revival of its unit starts this container.
         Some(fault) if enclosing_unit(poll, &fault).is_some() => false,
-        Some(fault) => has_on_rotate || fault.change.is_canary,
+        Some(fault) => has_on_rotate || fault.change.is_preview(),
         None => {
             has_on_rotate
                 && (is_from_fallback(poll, exit)
@@ -54,7 +54,7 @@ fn needs_revival(poll: Poll<'_>, exit: &Exit) -> bool {
 fn has_crashed_before_its_turn(poll: Poll<'_>, exit: &Exit) -> bool {
     let change = &poll.rollout.change;
     exit.needs_start()
-        && !change.is_canary
+        && !change.is_preview()
         && !exit.receipt.includes(change)
         && exit.at >= change.at
         && has_old_version(poll, exit)
@@ -74,7 +74,7 @@ fn has_old_version(Poll { state, service, rollout, .. }: Poll<'_>, exit: &Exit) 
 fn is_from_fallback(poll: Poll<'_>, exit: &Exit) -> bool {
     let Some(received) = suspect(poll, exit) else { return false };
     // The fallback is either still active, or the latest change has just ended it.
-    let is_in_fallback = poll.is_in_fallback() || received.is_fallback;
+    let is_in_fallback = poll.is_in_fallback() || received.gives_older_versions();
     is_in_fallback && *received != poll.rollout.change && exit.needs_start()
 }
 
@@ -93,7 +93,7 @@ fn is_too_old_to_blame(poll: Poll<'_>, exit: &Exit) -> bool {
 pub(super) fn outdated_one_shots(poll: Poll<'_>) -> Vec<&ReplicaRef> {
     let Poll { service, rollout, observed, .. } = poll;
     let is_dismissed = rollout.progress.judged_until >= rollout.change.at;
-    if service.spec.on_rotate().is_none() || rollout.change.is_canary || is_dismissed {
+    if service.spec.on_rotate().is_none() || rollout.change.is_preview() || is_dismissed {
         return Vec::new();
     }
     let outdated = observed.exits.iter().filter(|exit| {

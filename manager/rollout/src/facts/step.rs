@@ -5,7 +5,8 @@ mod outcome;
 mod redirect;
 mod restart;
 
-use keyhole_state::{FindingKind, Step};
+use keyhole_domain::Timestamp;
+use keyhole_state::{FindingKind, Platform, Step};
 
 pub(super) use self::notification::has_notification_passed;
 use super::faults::Fault;
@@ -13,6 +14,7 @@ use super::poll::Poll;
 use super::replica::{ReplicaFacts, Replicas};
 use super::slot::{Occupant, occupants_of_steps};
 use super::successor::needs_successor;
+use crate::observation::ExitStatus;
 use crate::status::{Status, finding};
 
 #[derive(Debug, Clone)]
@@ -21,6 +23,8 @@ pub(crate) struct StepFacts {
     /// What runs in its slot: the run that it names, or a successor.
     pub(crate) occupant: Option<ReplicaFacts>,
     pub(crate) status: Status,
+    /// Since when its unit or container has been down after a failed start, if another start may help.
+    pub(crate) down_since: Option<Timestamp>,
 }
 
 pub(super) fn gather(
@@ -38,12 +42,30 @@ pub(super) fn gather(
         }
     }
     let occupants = occupants_of_steps(poll, replicas, &steps);
-    let described = steps.into_iter().zip(occupants).map(|(step, occupant)| StepFacts {
-        status: status(poll, replicas, fatal_faults, &step, occupant),
-        occupant: occupant.replica().cloned(),
-        step,
+    let described = steps.into_iter().zip(occupants).map(|(step, occupant)| {
+        let status = status(poll, replicas, fatal_faults, &step, occupant);
+        let occupant = occupant.replica().cloned();
+        let has_failed = matches!(&status, Status::Broken(cause) if cause.may_be_due_to_value());
+        let down_since =
+            if has_failed && occupant.is_none() { down_since(poll, &step) } else { None };
+        StepFacts { step, occupant, status, down_since }
     });
     described.collect()
+}
+
+fn down_since(poll: Poll<'_>, Step { replica, .. }: &Step) -> Option<Timestamp> {
+    let ordered_at = poll.rollout.progress.active_at;
+    // A run that has read nothing leaves no exit.
+    let exit = poll.observed.later_exit(replica);
+    // A container that has succeeded was a job. A unit also exits with 0 if its probe fails.
+    let is_over = exit.is_some_and(|exit| {
+        exit.status == ExitStatus::Stopped
+            || (replica.platform == Platform::Container && exit.has_completed())
+    });
+    let is_abandoned = poll.history().abandoned_at.is_some_and(|at| at >= ordered_at);
+    let can_start = replica.has_stable_name() && poll.state.can_repeat_starts(replica.node);
+    (can_start && !is_over && !is_abandoned)
+        .then(|| exit.map_or(ordered_at, |exit| exit.at.max(ordered_at)))
 }
 
 fn status(
@@ -58,7 +80,7 @@ fn status(
     // With `service update --force`, an operator gives up a batch that is late.
     let active_at = poll.rollout.progress.active_at;
     let is_abandoned =
-        poll.service.forced_at().is_some_and(|at| at.since(active_at) > replicas.late_after());
+        poll.history().abandoned_at.is_some_and(|at| at.since(active_at) > replicas.late_after());
     if is_unneeded || is_abandoned {
         return Status::Obsolete;
     }

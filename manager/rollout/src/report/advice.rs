@@ -145,7 +145,7 @@ impl Report<'_> {
             let purpose = "its window= had closed, so a rollback would not help; to see the window";
             return (purpose, self.service_command("inspect --pretty"));
         }
-        if change.is_fallback
+        if change.gives_older_versions()
             && facts.state.active_fallback(facts.service).is_some()
             && finding.may_be_due_to_value()
             && let Some(retry_command) = self.retry_command()
@@ -193,7 +193,7 @@ impl Report<'_> {
     }
 
     fn was_down_before(&self, change: &RolloutChange) -> bool {
-        change.secrets.iter().any(|secret| self.facts.history.down_before.contains(secret))
+        change.secrets.iter().any(|secret| self.facts.progress.down_before.contains(secret))
     }
 
     fn retry_command(&self) -> Option<String> {

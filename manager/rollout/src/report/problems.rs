@@ -1,7 +1,7 @@
 //! The lines of `keyhole status` about one rollout.
 
 use keyhole_state::problems::{Problem, ProblemKind, Symptom};
-use keyhole_state::{Finding, FindingKind, Platform, RolloutChange, ServiceFailure};
+use keyhole_state::{ChangeKind, Finding, FindingKind, Platform, RolloutChange, ServiceFailure};
 
 use super::advice::Remedy;
 use super::{MAX_LISTED, NO_POD_RIGHTS, Report};
@@ -15,8 +15,12 @@ impl Report<'_> {
         if self.is_harmless_attempt() {
             return Vec::new();
         }
-        let failure = progress.failure.as_ref().filter(|failure| !self.is_healed(failure));
-        let mut problems = Vec::from_iter(failure.map(|failure| self.failure_problem(failure)));
+        let mut problems = Vec::new();
+        if let Some(failure) = &progress.failure
+            && !self.facts.serves_again
+        {
+            problems.push(self.failure_problem(failure));
+        }
         let has_steps = !progress.steps.is_empty();
         match phase {
             Phase::Failed(cause) if progress.pause.is_some() => {
@@ -36,26 +40,20 @@ impl Report<'_> {
         problems
     }
 
-    /// Whether the service has fallen back since, and has recovered. The rollback that follows is routine.
-    fn is_healed(&self, failure: &ServiceFailure) -> bool {
-        let mut fallbacks = self.facts.rollout.changes().filter(|change| change.is_fallback);
-        fallbacks.any(|change| change.revision >= failure.change.revision)
-            && self.assessment.phase == Phase::Healthy
-            && self.failing_replicas().is_empty()
-    }
-
     /// Whether an attempt or the recovery from it is under way, and affects only its own replica while
     /// another one serves.
     fn is_harmless_attempt(&self) -> bool {
         let Facts { state, service, rollout, .. } = self.facts;
-        let is_recovering = rollout.change.is_fallback
-            && rollout.earlier.last().is_some_and(|change| change.is_canary)
+        let is_recovering = self.facts.history.kind == ChangeKind::Return
             && matches!(self.assessment.phase, Phase::Waiting(_) | Phase::Unanswered(_));
-        let servers = self.facts.replicas.servers();
+        let mut others = self.facts.replicas.servers().filter(|replica| !replica.is_canary);
+        // Each change is followed by a moment without reports.
+        let may_another_serve = others.any(|replica| replica.condition == Condition::Healthy)
+            || !self.facts.unresponsive.is_empty();
         state.active_fallback(service).is_some()
             && (rollout.attempt.is_some() || is_recovering)
             && !self.facts.have_older_versions_failed
-            && servers.filter(|one| one.condition == Condition::Healthy).any(|one| !one.is_canary)
+            && may_another_serve
     }
 
     fn failure_problem(&self, failure: &ServiceFailure) -> Problem {
@@ -108,11 +106,18 @@ impl Report<'_> {
     }
 
     fn pause_problem(&self, cause: &Finding) -> Problem {
+        if self.facts.serves_again && cause.may_be_due_to_value() {
+            let text = format!(
+                "in progress: {} serves again, and the rollout continues if it stays healthy",
+                self.location(&cause.replica)
+            );
+            return Problem { is_progress: true, text, ..self.progress_problem() };
+        }
         let mut problem = self.stalled_problem(self.remedy(&self.facts.rollout.change, cause));
         // Below the line of its failure, a pause need not repeat the cause.
         let failure = self.assessment.progress.failure.as_ref();
         if failure.is_some_and(|failure| failure.finding.replica == cause.replica) {
-            problem.effect = Some(format!("the rollout is paused{}", self.remaining_tasks()));
+            problem.effect = Some(format!("the rollout is paused{}", self.after_failure()));
         }
         problem
     }

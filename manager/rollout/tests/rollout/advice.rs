@@ -23,7 +23,12 @@ fn falling_back() -> World {
 fn only_entry(world: &World) -> Problem {
     let mut entries = world.status();
     entries.retain(|problem| problem.cause.is_none());
-    assert!(entries.len() == 1 && !entries[0].text.contains("keyhole"), "{entries:#?}");
+    assert_eq!(entries.len(), 1, "{entries:#?}");
+    // Only a fallback has a second command, for a correct value.
+    assert!(
+        !entries[0].text.replace("'keyhole secret retry pw'", "").contains("keyhole"),
+        "{entries:#?}"
+    );
     entries.remove(0)
 }
 

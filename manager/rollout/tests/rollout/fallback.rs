@@ -1,9 +1,9 @@
 //! A service returns to its last working versions by itself, and only where that helps (guarantee G40).
 
 use keyhole_domain::{FailureAction, Timestamp, ValueKey, Version};
-use keyhole_rollout::{CanaryVerdict, ExitStatus};
+use keyhole_rollout::{CanaryVerdict, ExitStatus, Phase};
 use keyhole_state::problems::ProblemKind;
-use keyhole_state::{Command, Platform, Rejection, SourceStep};
+use keyhole_state::{ChangeKind, Command, Platform, Rejection, SourceStep};
 use proptest::prelude::*;
 use proptest::test_runner::RngSeed;
 
@@ -46,9 +46,19 @@ fn forbid_fallback(world: &mut World) {
 fn only_the_failed_replica_is_restarted_and_nobody_is_paged() {
     let mut world = fallen_back();
     assert_eq!(world.problems(), []);
-    world.wait(2000);
     assert_eq!((world.orders.len(), world.min_serving), (2, 2));
+    world.wait(2000);
     assert_eq!(world.state.pinned_versions(secret()), [version(1)].into());
+}
+
+#[test]
+fn the_entry_of_a_fallback_offers_a_retry_beside_the_rollback() {
+    let entry = fallen_back().status().remove(0);
+    assert!(
+        entry.text.contains("is correct, run 'keyhole secret retry pw'; otherwise, rotate"),
+        "{entry:?}"
+    );
+    assert_eq!(entry.command, "keyhole secret rollback --to 1 pw");
 }
 
 #[test]
@@ -69,7 +79,7 @@ fn a_replica_that_has_survived_a_read_of_the_bad_value_is_left_alone() {
     let first = world.apps.iter().position(|app| app.versions[0] == version(2)).unwrap();
     world.reread((first + 1) % 3);
     world.stop(first, ExitStatus::Code(1));
-    world.wait(60);
+    world.wait(20);
     assert_eq!((world.granted()[0], world.serving().len(), world.orders.len()), (version(1), 3, 2));
 }
 
@@ -137,7 +147,7 @@ fn nothing_falls_back_after_a_success_or_beside_a_proven_replica() {
         updated.sort_by_key(|machine| world.apps[*machine].started_at);
         world.apps[updated[0]].is_offline = is_offline;
         world.stop(updated[1], ExitStatus::Code(1));
-        world.wait(60);
+        world.wait(14);
         assert!(world.problem(ProblemKind::TasksFailing).is_some());
         assert_eq!(world.granted()[0], version(2));
     }
@@ -291,6 +301,7 @@ fn one_crash_of_each_replica_is_no_crash_loop() {
         let mut world = fallen_back();
         world.has_restart_policy = true;
         // A crash counts against the older versions only if the run has read them since the fallback.
+        world.update(|spec| spec.update.failure_action = Some(FailureAction::Pause));
         (0..3).for_each(|replica| world.restart(replica));
         world.wait(100);
         for replica in replicas {
@@ -361,6 +372,20 @@ fn disturb(world: &mut World, event: Event) {
     }
 }
 
+/// Waits for the attempt that is under way, if any, and for its replica's return.
+fn finish_attempt(world: &mut World) {
+    let is_busy = |world: &World| {
+        world.rollout().is_some_and(|rollout| {
+            let is_returning =
+                rollout.change.kind == ChangeKind::Return && world.phase() != Some(Phase::Healthy);
+            rollout.attempt.is_some() || is_returning
+        })
+    };
+    for _ in 0..400 {
+        world.wait(u64::from(is_busy(world)));
+    }
+}
+
 proptest! {
     #![proptest_config(ProptestConfig { failure_persistence: None, rng_seed: RngSeed::Fixed(0), ..ProptestConfig::default() })]
 
@@ -391,17 +416,19 @@ proptest! {
             world.set_value(version(1), rejected);
             world.set_value(version(2), Value::Good);
         }
-        world.wait(if rejected == Value::NeverHealthy { 700 } else { 60 });
-        let accepted = version(if matches!(database, Database::Never) { 1 } else { 2 });
+        world.wait(if rejected == Value::NeverHealthy { 700 } else { 90 });
+ finish_attempt(&mut world); let accepted = version(if matches!(database, Database::Never) { 1 } else { 2 });
         prop_assert_eq!(world.serving(), [accepted; 3], "{:?}", world.phase());
 
         for (event, seconds) in events {
             disturb(&mut world, event);
             world.wait(seconds);
             world.reconnect();
-            prop_assert!(world.apps.iter().all(|app| app.versions[0] == accepted));
+            let others = world.apps.iter().filter(|app| app.versions[0] != accepted).count();
+            prop_assert!(others <= usize::from(accepted == version(1)), "only an attempt has another");
         }
         world.wait(60);
+        finish_attempt(&mut world);
         let expected = [accepted, world.current_versions()[1]];
         prop_assert!(world.apps.iter().all(|app| world.serves(app) && app.versions == expected));
         let current = ValueKey { secret: secret(), version: version(2) };

@@ -70,3 +70,57 @@ fn an_active_one_shot_unit_is_reported_while_it_has_another_version() {
         assert_eq!((world.problems(), world.orders.len()), (vec![], 0));
     }
 }
+
+#[test]
+fn a_value_that_has_changed_while_the_service_was_gone_is_watched() {
+    for on_rotate in ["none", "restart"] {
+        let mut world = World::new(Platform::Container, on_rotate);
+        world.update(|spec| spec.update.failure_action = None);
+        let up = world.take_down();
+        world.rotate(Value::ExitsAfter(1));
+        world.try_run(up).unwrap();
+        world.wait(5_000);
+        (0..3).for_each(|number| world.start_late(number));
+        world.wait(15);
+        if on_rotate == "none" {
+            let problem = world.problem(ProblemKind::TasksFailing).unwrap();
+            assert_eq!(problem.command, "keyhole secret rollback --to 1 pw");
+        } else {
+            assert_eq!(world.serving(), [Version::FIRST; 3]);
+        }
+    }
+}
+
+#[test]
+fn so_is_one_that_has_changed_while_the_service_had_no_grants() {
+    let mut world = stopped_service(Platform::Container, "none");
+    let mut grants = Vec::new();
+    world.update(|spec| grants = std::mem::take(&mut spec.grants));
+    world.rotate(Value::ExitsAfter(1));
+    world.update(|spec| spec.grants = grants);
+    world.start_late(0);
+    world.wait(5);
+    assert!(world.problem(ProblemKind::TasksFailing).is_some());
+}
+
+#[test]
+fn an_old_rotation_is_not_blamed_after_down_and_up() {
+    let mut world = World::new(Platform::Container, "restart");
+    world.rotate(Value::Good);
+    world.wait(60);
+    let up = world.take_down();
+    world.try_run(up).unwrap();
+    assert_eq!(world.rollout(), None);
+}
+
+#[test]
+fn a_retry_starts_a_replica_that_has_crashed_in_its_first_run() {
+    let mut world = stopped_service(Platform::Container, "restart");
+    world.rotate(Value::ExitsAfter(1));
+    world.start_late(0);
+    world.wait(20);
+    world.set_value(world.current(), Value::Good);
+    world.roll_back(world.current());
+    world.wait(10);
+    assert_eq!(world.serving(), [world.current()]);
+}

@@ -24,7 +24,7 @@ fn a_rollback_is_no_success_while_no_replica_is_healthy() {
     world.rotate(Value::NeverHealthy);
     (0..3).for_each(|number| world.restart(number));
     world.wait(400);
-    world.update(|_| {});
+    world.force();
     world.roll_back(Version::FIRST);
     world.wait(10);
     assert!(matches!(world.phase(), Some(Phase::Waiting(_))));

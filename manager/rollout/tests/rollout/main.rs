@@ -3,6 +3,7 @@
 #![expect(clippy::unwrap_used, reason = "a step that fails here fails the test")]
 
 mod advice;
+mod alarms;
 mod attempts;
 mod canary;
 mod fallback;
@@ -12,6 +13,7 @@ mod health;
 mod notifications;
 mod pods;
 mod properties;
+mod repeats;
 mod steps;
 mod witness;
 mod world;
@@ -138,7 +140,7 @@ fn an_update_of_the_service_does_not_give_a_bad_value_to_the_next_replica() {
     let mut world = World::new(Platform::Unit, "restart");
     world.rotate(Value::ExitsAfter(0));
     world.wait(10);
-    world.update(|_| {});
+    world.force();
     world.wait(60);
     assert_eq!((world.min_serving, world.problem(ProblemKind::TasksFailing)), (2, None));
     assert!(world.problem(ProblemKind::Restart).is_some());

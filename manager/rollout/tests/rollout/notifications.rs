@@ -2,8 +2,8 @@
 
 use keyhole_domain::Version;
 use keyhole_rollout::{ExitStatus, Phase, assess};
-use keyhole_state::Platform;
 use keyhole_state::problems::ProblemKind;
+use keyhole_state::{ChangeKind, Platform};
 
 use crate::world::{Value, World};
 
@@ -111,7 +111,9 @@ fn an_urgent_change_is_not_paced() {
     let mut rollout = world.rollout().unwrap().clone();
     let service = &world.state.services()[&rollout.service];
     for (is_urgent, notified) in [(false, 1), (true, 3)] {
-        rollout.change.is_urgent = is_urgent;
+        if is_urgent {
+            rollout.change.kind = ChangeKind::UrgentValue;
+        }
         let assessment = assess(&world.state, service, &rollout, &world.observe());
         assert_eq!(assessment.progress.steps.len(), notified);
     }

@@ -3,7 +3,7 @@
 
 use keyhole_domain::Version;
 use keyhole_rollout::{CanaryVerdict, Health, Phase, WATCH_PERIOD};
-use keyhole_state::{Platform, Rollout};
+use keyhole_state::{ChangeKind, Platform, Rollout};
 use proptest::prelude::*;
 use proptest::test_runner::RngSeed;
 
@@ -99,6 +99,7 @@ impl Scenario {
         for &(event, seconds) in &self.events {
             apply(event, &mut world);
             wait(&mut world, seconds, &mut check);
+            repeat_update(&mut world);
         }
 
         world.end_canary(false);
@@ -114,12 +115,17 @@ impl Scenario {
         if world.granted() != world.current_versions() {
             if !world.skip_to_next_attempt() {
                 let has_had_its_attempts = world.state.fallbacks().any(|(_, fallback)| {
-                    fallback.failed_attempts >= 5 || world.now.since(fallback.at).as_secs() > 1800
+                    world.rollout().unwrap().schedule_position >= 5
+                        || world.now.since(fallback.at).as_secs() > 1800
                 });
-                assert!(!self.has_checks || has_had_its_attempts, "{:?}", world.status());
+                assert!(has_had_its_attempts, "{:?}", world.status());
                 (0..2).for_each(|secret| world.rotate_secret(secret, Value::Good));
             }
             wait(&mut world, 130, &mut check);
+        }
+        // An attempt may have passed only just now, and the other replicas follow it.
+        if world.rollout().is_some_and(|rollout| rollout.change.kind == ChangeKind::AttemptPassed) {
+            wait(&mut world, 40, &mut check);
         }
         world
     }
@@ -151,6 +157,18 @@ fn apply(event: Event, world: &mut World) {
         Event::CutPower(machine) => world.cut_power(machine),
         Event::Reconnect => world.reconnect(),
     }
+}
+
+/// An update without a difference changes no outcome.
+fn repeat_update(world: &mut World) {
+    let recorded = |world: &World| {
+        let rollout = world.rollout()?;
+        let service = &world.state.services()[&rollout.service];
+        Some((rollout.clone(), world.state.rollout_history(service, rollout)))
+    };
+    let before = recorded(world);
+    world.update(|_| {});
+    assert_eq!(recorded(world), before);
 }
 
 /// Meanwhile, the command of a canary acts on its verdict.
@@ -289,13 +307,12 @@ fn check_phase(world: &World) {
             } else {
                 changes.next()
             };
-            let is_dismissed =
-                world.state.services()[&rollout.service].updated_at > since.unwrap().at;
+            let is_dismissed = world.dismissed_at > since.unwrap().at;
             let all_work = world.apps.iter().all(|app| {
                 // It may be starting for a reason of its own.
                 let is_untouched = app.is_running && !app.receipt.includes(&rollout.change);
                 // A limit of G38: a fallback does not await the successor of a Swarm task that it never knew.
-                let is_unknown_swarm_task = rollout.change.is_fallback
+                let is_unknown_swarm_task = rollout.change.gives_older_versions()
                     && !(app.is_running || app.is_pod() || app.id.has_stable_name())
                     && rollout.progress.awaited().all(|awaited| awaited.node != app.id.node);
                 is_unknown_swarm_task
@@ -323,6 +340,45 @@ fn an_attempt_does_not_make_a_late_change_count_as_working() {
             (Event::Rotate(1, Value::NeverHealthy), 0),
             (Event::Canary(Value::ExitsAfter(0)), 312),
             (Event::Rotate(1, Value::NeverHealthy), 290),
+        ],
+    };
+    scenario.play(check_fallback);
+}
+
+#[test]
+fn a_reload_spares_the_only_replica_that_has_recovered() {
+    let scenario = Scenario {
+        platform: Platform::Unit,
+        on_rotate: "reload",
+        has_restart_policy: false,
+        has_checks: false,
+        falls_back: true,
+        events: vec![
+            (Event::Rotate(0, Value::NeverHealthy), 1),
+            (Event::RotateNow(1, Value::ExitsAfter(0)), 2),
+            (Event::Rotate(0, Value::Good), 0),
+            (Event::RollBack, 6),
+            (Event::Rotate(0, Value::NeverHealthy), 1),
+        ],
+    };
+    let mut pacing = Pacing::default();
+    scenario.play(|world| pacing.check(world));
+}
+
+#[test]
+fn a_canary_is_no_witness_for_the_version_that_it_lacks() {
+    let scenario = Scenario {
+        platform: Platform::Unit,
+        on_rotate: "restart",
+        has_restart_policy: false,
+        has_checks: false,
+        falls_back: true,
+        events: vec![
+            (Event::RotateNow(1, Value::NeverHealthy), 1),
+            (Event::Rotate(0, Value::NeverHealthy), 0),
+            (Event::Canary(Value::Good), 0),
+            (Event::Rotate(1, Value::Good), 11),
+            (Event::Rotate(0, Value::NeverHealthy), 302),
         ],
     };
     scenario.play(check_fallback);

@@ -1,6 +1,6 @@
 //! The status of a step, and the difference between waiting and failing.
 
-use keyhole_domain::Version;
+use keyhole_domain::{NEWEST_LEVEL, PREVIOUS_LEVEL, Version};
 use keyhole_rollout::{ExitStatus, Phase, ReplicaState};
 use keyhole_state::problems::{ProblemKind, Symptom};
 use keyhole_state::{Command, Finding, FindingKind, Platform, RolloutUpdate};
@@ -83,14 +83,34 @@ fn force_abandons_a_step_only_once_it_is_late() {
     world.rotate(Value::Good);
     world.wait(3);
     world.stop(FIRST, ExitStatus::Stopped);
-    world.update(|_| {});
+    world.force();
     world.wait(400);
     world.update(|spec| spec.update.parallelism = Some(1));
     world.wait(30);
     assert_eq!(world.orders.len(), 1);
-    world.update(|_| {});
+    world.force();
     world.wait(30);
     assert_eq!((world.serving(), world.problems()), (vec![world.current(); 2], vec![]));
+}
+
+#[test]
+fn only_force_abandons_a_crashed_replica() {
+    for level in [PREVIOUS_LEVEL, NEWEST_LEVEL] {
+        let mut world = World::at_level(level, Platform::Unit, "restart");
+        world.rotate(Value::ExitsAfter(1));
+        world.wait(10);
+        world.force();
+        world.rotate(Value::Good);
+        world.wait(60);
+        assert_eq!(world.serving().len(), 2, "level {level}");
+    }
+    let mut world = World::new(Platform::Unit, "restart");
+    world.rotate(Value::ExitsAfter(1));
+    world.wait(10);
+    world.update(|_| {});
+    world.rotate(Value::Good);
+    world.wait(60);
+    assert_eq!(world.serving().len(), 3);
 }
 
 #[test]

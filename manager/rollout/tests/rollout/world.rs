@@ -47,6 +47,8 @@ pub(crate) struct World {
     pub(crate) failed_check: Option<Receipt>,
     /// When the nodes last lost their replicas' health history.
     pub(crate) history_lost_at: Timestamp,
+    /// How long the application takes to become healthy.
+    pub(crate) start_seconds: u64,
     /// How many seconds after its start the application reads.
     pub(crate) reads_after: u64,
     /// What the nodes report as the time to the first read.
@@ -59,6 +61,8 @@ pub(crate) struct World {
     pub(crate) max_failures: u64,
     /// The change that counts as a `rotate --now`, which only a rotator could make.
     pub(crate) urgent_change: Option<Revision>,
+    /// When an update has last dismissed a failure.
+    pub(crate) dismissed_at: Timestamp,
     /// By secret and version.
     values: [Vec<Value>; 2],
     started_runs: u128,
@@ -99,12 +103,14 @@ impl World {
             min_serving: 3,
             failed_check: None,
             history_lost_at: Timestamp(0),
+            start_seconds: 2,
             reads_after: 0,
             first_read_after: 0,
             failing_since: None,
             has_late_opens: false,
             max_failures: u64::MAX,
             urgent_change: None,
+            dismissed_at: Timestamp(0),
             values: [vec![Value::Good], vec![Value::Good]],
             started_runs: 0,
             platform,
@@ -276,12 +282,33 @@ impl World {
         let known = &self.state.services()[&service()];
         let mut spec = known.spec.request();
         change(&mut spec);
+        let is_repeated = spec == known.spec.request();
         self.run(Command::UpdateService {
             id: service(),
             expected: known.index,
             spec,
             running: RunningTasks::default(),
         });
+        if !is_repeated {
+            self.dismissed_at = self.now;
+        }
+    }
+
+    /// Stops all replicas and removes the service, as `compose down` does. Returns the command of `up`.
+    pub(crate) fn take_down(&mut self) -> Command {
+        (0..self.apps.len()).for_each(|number| self.stop_by_hand(number));
+        let spec = self.state.services()[&service()].spec.request();
+        self.run(Command::RemoveService { id: service() });
+        Command::CreateService { id: service(), name: "web".parse().unwrap(), spec }
+    }
+
+    /// A bare `service update --force`.
+    pub(crate) fn force(&mut self) {
+        if self.state.stores_rollout_history() {
+            self.run(Command::AbandonReplicas { id: service() });
+        } else {
+            self.update(|_| {});
+        }
     }
 
     pub(crate) fn receipt(&self) -> Receipt {
@@ -298,7 +325,9 @@ impl World {
 
     pub(crate) fn report<T>(&self, show: impl FnOnce(Report<'_>) -> T) -> Option<T> {
         let mut rollout = self.rollout()?.clone();
-        rollout.change.is_urgent |= self.is_urgent();
+        if self.is_urgent() {
+            rollout.change.kind = ChangeKind::UrgentValue;
+        }
         Some(self.report_on(&rollout, show))
     }
 
@@ -379,11 +408,8 @@ impl World {
             }
             let Some(assessment) = self.report(|report| report.assessment) else { continue };
             let expected = self.state.rollouts()[&service()].index;
-            if let Some((decision, evidence)) = assessment.fallback {
-                let progress = assessment.progress;
-                let update =
-                    FallbackUpdate { service: service(), expected, progress, decision, evidence };
-                self.run(Command::UpdateFallback(update.into()));
+            if let Some(update) = assessment.fallback {
+                self.run(Command::UpdateFallback(update));
                 self.state.check_invariants().unwrap();
                 continue;
             }

@@ -86,6 +86,7 @@ fn audit_event(state: &State, node: NodeId, at: u64, read: &v1::ReportedRead) ->
         program: truncate(&read.program),
         outcome: if read.is_refused { "refused" } else { "allowed" }.to_owned(),
         count: read.count,
+        login_uid: read.login_uid,
         inputs: value.map(|value| value.inputs).unwrap_or_default(),
         secret_id: id.map(|id| id.to_string()),
         removed: secret.is_none(),

@@ -6,7 +6,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use futures::future::join_all;
-use keyhole_audit::SecretVersionRef;
+use keyhole_audit::{SecretRef, SecretVersionRef};
 use keyhole_domain::{ImportedVersions, Labels, SecretId, SecretName, ValueKey, Version};
 use keyhole_proto::v1;
 use keyhole_state::plan::apply::{ApplyAction, ExistingSecret, find_existing, labels_with_import};
@@ -21,7 +21,7 @@ use super::secrets::forbid_fallback;
 use super::write::{
     CheckedVersions, NewVersions, WriteOptions, WritePlan, Writer, Written, requested_expiry, write,
 };
-use super::{non_empty, templates, to_status};
+use super::{compare, non_empty, templates, to_status};
 use crate::authz::{Authorized, act};
 use crate::codec::revision_out;
 use crate::labels;
@@ -78,6 +78,7 @@ async fn apply_values(
         consent: preview::consent(request.consent),
         expires_at: requested_expiry(request.expires_at),
         writer: if origin.is_some() { Writer::Project } else { Writer::Operator },
+        is_generated: false,
         dry_run: request.dry_run,
         canary: request.trial.as_ref(),
     };
@@ -153,16 +154,16 @@ struct Changes {
     rotations: Vec<RotateItem>,
     /// The stored versions that equal a sent value, for the audit log.
     equal: Vec<SecretVersionRef>,
+    /// The secrets whose value is not the one that was sent.
+    different: Vec<SecretRef>,
 }
 
 impl ApplyRun<'_> {
     fn plan(&mut self, versions: &mut NewVersions<'_>, written: &Written) -> Reply<WritePlan> {
         let mut changes = Changes::default();
         let compared = self.compare_all(versions, written, &mut changes);
-        let Changes { commands, rotations: items, equal } = changes;
-        if !equal.is_empty() {
-            self.manager.audit.record_same_values(self.by.actor(), self.by.action(), &equal);
-        }
+        let Changes { commands, rotations: items, equal, different } = changes;
+        compare::record(self.manager, self.by, self.options.dry_run, &equal, &different);
         compared?;
 
         let CheckedVersions { results, mismatches, findings } = versions.finish()?;
@@ -281,8 +282,12 @@ impl ApplyRun<'_> {
                 changes.equal.push(SecretVersionRef::plain(id, &secret.name, version));
                 reply.kept = true;
             }
-            ApplyAction::KeepUnknown => versions.warn(id, [secret.unknown_file_warning()]),
+            ApplyAction::KeepUnknown => {
+                changes.different.push(SecretRef::named(id, &secret.name));
+                versions.warn(id, [secret.unknown_file_warning()]);
+            }
             ApplyAction::Rotate => {
+                changes.different.push(SecretRef::named(id, &secret.name));
                 let loss = self.lost_variables(secret, &value)?;
                 let key = ValueKey { secret: id, version: secret.next };
                 changes.rotations.push(versions.add(&item.secret, key, value)?);

@@ -6,11 +6,11 @@ mod still_in_use;
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use keyhole_audit::{Gap, current_access, matches_node, parse_uid};
+use keyhole_audit::{Gap, NEW_GRANT, current_access, matches_node};
 use keyhole_domain::{NodeId, SecretId, TaskId};
 use keyhole_evidence::nodes_to_poll;
 use keyhole_proto::v1::{self, AuditKind};
-use keyhole_state::{LookupIntent, ScopedState};
+use keyhole_state::{LookupIntent, ScopedState, parse_uid};
 use tonic::Status;
 
 use crate::audit_query::{self, gap};
@@ -55,6 +55,8 @@ pub(super) async fn query(
         let other_names = if query.actor.contains('@') {
             ". The person may have logged in here only with an earlier address, so also try that, or \
              their subject ('sub') at the provider"
+        } else if !query.actor.is_empty() && query.kind() != AuditKind::Unused {
+            ". For a local user, give the uid, which 'id -u NAME' prints"
         } else {
             ""
         };
@@ -91,7 +93,7 @@ fn resolve_names(scoped: ScopedState<'_>, query: &mut v1::AuditQuestion) -> Opti
     let is_service = scoped.find_service(actor, LookupIntent::Grant).is_ok();
     let is_uid = parse_uid(actor).is_some();
     let (kind_of_actor, is_actor) = match query.kind() {
-        AuditKind::Reads => ("service, node or program", is_service || is_node(actor)),
+        AuditKind::Reads => ("service, node or program", is_service || is_node(actor) || is_uid),
         AuditKind::Unused => ("service", is_service),
         _ => ("operator", state.find_operator(actor).is_ok() || is_node(actor) || is_uid),
     };
@@ -120,20 +122,26 @@ fn resolve_names(scoped: ScopedState<'_>, query: &mut v1::AuditQuestion) -> Opti
     unknown
 }
 
-/// Replaces the reads in `answer` with the grants that were not read, and that no process holds.
+/// Replaces the reads in `answer` with the grants that are as old as the period, were not read in it,
+/// and that no process holds.
 async fn unused_grants(
     manager: &Manager,
     by: &By,
     query: &v1::AuditQuestion,
     mut answer: v1::AuditAnswer,
 ) -> v1::AuditAnswer {
-    let used: BTreeSet<_> = answer
-        .rows
-        .drain(..)
-        .filter(|row| !row.is_of_earlier_secret)
-        .map(|row| (row.service, row.secret))
-        .collect();
-    let unread = manager.read_scoped(by, |scoped| unread_grants(scoped, query, &used));
+    let (mut used, mut young) = (BTreeSet::new(), BTreeSet::new());
+    for row in answer.rows.drain(..).filter(|row| !row.is_of_earlier_secret) {
+        let grants = if row.outcome == NEW_GRANT { &mut young } else { &mut used };
+        grants.insert((row.service, row.secret));
+    }
+    let mut unread = manager.read_scoped(by, |scoped| unread_grants(scoped, query, &used));
+    let skipped = unread.extract_if(.., |names, _| young.contains(names)).count();
+    if skipped > 0 {
+        answer.notes.push(format!(
+            "{skipped} unread grant(s) are younger than the period, and not listed; --since sets a shorter one"
+        ));
+    }
 
     let mut polls = BTreeMap::<SecretId, BTreeSet<NodeId>>::new();
     for grant in unread.values() {

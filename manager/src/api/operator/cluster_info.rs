@@ -18,6 +18,9 @@ use crate::manager::Manager;
 use crate::peer_reports::ClusterSessions;
 use crate::raft::RaftStatus;
 
+/// A line names this many of those who have yet to renew their certificates.
+const MAX_NAMED_RENEWALS: usize = 5;
+
 pub(super) async fn describe(
     manager: &Manager,
     by: &AuthorizedCaller,
@@ -133,6 +136,7 @@ fn manager_problems(
 fn info(manager: &Manager, state: &State, cluster: &Cluster, raft: &RaftStatus) -> v1::ClusterInfo {
     let count = |number: usize| u32::try_from(number).unwrap_or(u32::MAX);
     let identity = manager.tls.identity();
+    let awaited = state.awaited_renewals(crate::clock::now());
     v1::ClusterInfo {
         id: cluster.id.to_string(),
         incarnation: cluster.incarnation,
@@ -171,7 +175,8 @@ fn info(manager: &Manager, state: &State, cluster: &Cluster, raft: &RaftStatus) 
         ca_number: cluster.ca_number,
         ca_since: cluster.ca_since.unwrap_or(cluster.created_at).0,
         keys_since: cluster.keys_since.unwrap_or(cluster.created_at).0,
-        former_certificates: count(state.awaited_renewal_count(crate::clock::now())),
+        former_certificates: count(awaited.len()),
+        awaited_renewals: awaited.into_iter().take(MAX_NAMED_RENEWALS).collect(),
         ca_certificate: cluster.ca_certificate.clone().into(),
         refused: manager.audit.refusals(),
         level: state.level(),

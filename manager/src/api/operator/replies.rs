@@ -5,6 +5,7 @@ use std::collections::BTreeMap;
 use keyhole_domain::{SecretId, Version};
 use keyhole_proto::v1;
 use keyhole_state::Outcome;
+use keyhole_state::plan::reactions::Reactions;
 use tonic::Status;
 
 use super::rollouts::causes_restarts;
@@ -21,6 +22,7 @@ pub(super) struct WriteReport {
     /// The new versions of results, by the first changed input of each.
     results: BTreeMap<String, Vec<v1::ResultVersion>>,
     warnings: BTreeMap<String, Vec<String>>,
+    reactions: BTreeMap<String, Reactions>,
     /// The warnings about no particular secret. The first one in the reply gets them.
     general: Vec<String>,
 }
@@ -34,6 +36,10 @@ impl WriteReport {
         push_new(self.warnings.entry(id.to_string()).or_default(), text);
     }
 
+    pub(super) fn add_reactions(&mut self, reactions: BTreeMap<SecretId, Reactions>) {
+        self.reactions.extend(reactions.into_iter().map(|(id, own)| (id.to_string(), own)));
+    }
+
     pub(super) fn warn_of_command(&mut self, warnings: Vec<String>) {
         warnings.into_iter().for_each(|text| push_new(&mut self.general, text));
     }
@@ -43,8 +49,16 @@ impl WriteReport {
         changed.results.sort_by(|a, b| a.name.cmp(&b.name));
         changed.warnings.extend(self.warnings.remove(&changed.id).unwrap_or_default());
         changed.warnings.append(&mut self.general);
+        changed.reactions = self.reactions.remove(&changed.id).map_or_default(reactions_out);
         changed
     }
+}
+
+pub(super) fn reactions_out(reactions: Reactions) -> BTreeMap<String, String> {
+    reactions
+        .into_iter()
+        .map(|(service, action)| (service.to_string(), action.to_string()))
+        .collect()
 }
 
 fn push_new(warnings: &mut Vec<String>, text: String) {

@@ -44,11 +44,12 @@ pub(super) async fn search(
                         .secrets_by_name(after)
                         .filter(|secret| !first.contains(secret.name.as_str()))
                         .take(LIST_PAGE_SIZE);
-                    page.scan(
-                        batch.map(|secret| {
-                            (secret.name.as_str(), secret_hit(scoped, secret, &needle))
-                        }),
-                    );
+                    page.scan(batch.map(|secret| {
+                        (
+                            secret.name.as_str(),
+                            secret_hit(scoped, secret, &needle, request.only_unused),
+                        )
+                    }));
                 })
                 .await;
         }
@@ -82,7 +83,7 @@ pub(super) async fn search(
     if request.after.is_empty() {
         manager.read_scoped(by, |scoped| {
             for name in first {
-                add_named(&mut found, scoped, request.of(), name, &needle);
+                add_named(&mut found, scoped, &request, name, &needle);
             }
         });
     }
@@ -92,14 +93,15 @@ pub(super) async fn search(
 fn add_named(
     found: &mut v1::SearchResults,
     scoped: ScopedState<'_>,
-    kind: Of,
+    request: &v1::SearchRequest,
     name: &str,
     needle: &SearchText,
 ) {
+    let kind = request.of();
     if kind == Of::Secrets
         && let Ok(secret) = scoped.find_secret(name, LookupIntent::Grant)
     {
-        found.secrets.extend(secret_hit(scoped, secret, needle));
+        found.secrets.extend(secret_hit(scoped, secret, needle, request.only_unused));
     }
     if kind == Of::Services
         && let Ok(service) = scoped.find_service(name, LookupIntent::Grant)
@@ -112,8 +114,11 @@ fn secret_hit(
     scoped: ScopedState<'_>,
     secret: &Secret,
     needle: &SearchText,
+    only_unused: bool,
 ) -> Option<v1::SecretInfo> {
-    if scoped.secret(secret.id).is_none() || !is_match(needle, secret.name.as_str(), &secret.labels)
+    if scoped.secret(secret.id).is_none()
+        || !is_match(needle, secret.name.as_str(), &secret.labels)
+        || (only_unused && scoped.is_used(secret.id))
     {
         return None;
     }

@@ -23,7 +23,7 @@ use super::write::{
 use crate::authz::{Authorized, AuthorizedOperator, act};
 use crate::codec::revision_out;
 use crate::labels;
-use crate::manager::{LIST_PAGE_SIZE, Manager};
+use crate::manager::Manager;
 use crate::rollouts::sanitize;
 use crate::status::{invalid, rejected};
 use crate::values::{EmptyValue, input_opener, open_sent, written_value};
@@ -80,6 +80,7 @@ pub(super) async fn rotate(
         empty: EmptyValue::policy(request.allow_empty),
         expires_at: requested_expiry(request.expires_at),
         consent: preview::consent(request.consent),
+        is_generated: request.is_generated,
         canary: request.trial.as_ref(),
         ..WriteOptions::default()
     };
@@ -195,20 +196,6 @@ async fn update_settings(
     secret_changed(manager, by, &applied)
 }
 
-pub(super) async fn list(
-    manager: &Manager,
-    by: &Authorized<act::ListSecrets>,
-    _: v1::ListRequest,
-) -> Reply<v1::SecretList> {
-    let secrets = manager
-        .list_paged(by, |scoped, last| {
-            let batch = scoped.secrets_after(last).take(LIST_PAGE_SIZE);
-            batch.map(|secret| (secret.id, info(scoped, secret))).collect()
-        })
-        .await;
-    Ok(v1::SecretList { secrets })
-}
-
 pub(super) async fn inspect(
     manager: &Manager,
     by: &Authorized<act::InspectSecret>,
@@ -247,12 +234,6 @@ pub(super) fn find(
 pub(super) fn info(scoped: ScopedState<'_>, secret: &Secret) -> v1::SecretInfo {
     let pinned = scoped.state.pinned_versions(secret.id);
     let expiries: BTreeMap<_, _> = secret.expiries().collect();
-    let templates: BTreeSet<String> = scoped
-        .state
-        .templates_of(secret.id)
-        .filter_map(|template| scoped.secret(template.secret))
-        .map(|result| result.name.to_string())
-        .collect();
     let versions = secret.versions.iter().map(|(version, stored)| v1::VersionInfo {
         inputs: stored.inputs.iter().filter_map(|input| input_version(scoped, input)).collect(),
         version: version.get(),
@@ -272,6 +253,17 @@ pub(super) fn info(scoped: ScopedState<'_>, secret: &Secret) -> v1::SecretInfo {
         has_failed_rollout: stored.has_failed_rollout && version != secret.current,
         expires_at: expiries.get(&version).map_or(0, |at| at.0),
     });
+    v1::SecretInfo { versions: versions.collect(), ..summary(scoped, secret) }
+}
+
+/// Everything but the versions.
+pub(super) fn summary(scoped: ScopedState<'_>, secret: &Secret) -> v1::SecretInfo {
+    let templates: BTreeSet<String> = scoped
+        .state
+        .templates_of(secret.id)
+        .filter_map(|template| scoped.secret(template.secret))
+        .map(|result| result.name.to_string())
+        .collect();
     v1::SecretInfo {
         id: secret.id.to_string(),
         name: secret.name.to_string(),
@@ -280,8 +272,9 @@ pub(super) fn info(scoped: ScopedState<'_>, secret: &Secret) -> v1::SecretInfo {
         updated_at: secret.updated_at.0,
         index: secret.index,
         current: secret.current.get(),
-        versions: versions.collect(),
+        versions: Vec::new(),
         services: scoped.users_of(secret.id),
+        is_unused: !scoped.is_used(secret.id),
         certificate: None,
         imported_from: ImportedVersions::from_labels(&secret.labels)
             .unwrap_or_default()

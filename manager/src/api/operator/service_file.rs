@@ -8,12 +8,14 @@ use keyhole_proto::v1;
 use keyhole_proto::v1::services_applied::{Fault, Item};
 use keyhole_state::Command;
 use keyhole_state::plan::grant_edits::GrantEdit;
+use keyhole_state::plan::reactions;
 use tonic::Status;
 
 use super::fields::{FieldPlan, plan_field, with_fields};
 use super::grant_edits::EditFindings;
+use super::replies::reactions_out;
 use super::services::service_args;
-use super::{grant_edits, non_empty, preview};
+use super::{OUTSIDE_SCOPE, first_versions, grant_edits, hidden_secrets, non_empty, preview};
 use crate::authz::{Authorized, act};
 use crate::codec::revision_out;
 use crate::manager::{Manager, entropy};
@@ -39,13 +41,23 @@ pub(super) async fn apply(
         }
     }
 
+    // The plan reports it together with the other missing secrets.
+    let _still_missing = first_versions::wait(manager, by).await;
     let checked = plan(manager, by, &request)
         .and_then(|plan| Ok((plan, check_fields(manager, by, &request)?)));
     let (FilePlan { changes, diffs }, field_warnings) = match checked {
         Ok(checked) => checked,
-        Err(fault) => return Ok(v1::ServicesApplied { fault: Some(fault), ..Default::default() }),
+        Err(fault) => {
+            let hidden = hidden_secrets(manager, by);
+            if !hidden.is_empty() {
+                manager.audit.record_attempt(by.actor(), by.action(), OUTSIDE_SCOPE, hidden);
+            }
+            return Ok(v1::ServicesApplied { fault: Some(fault), ..Default::default() });
+        }
     };
     let is_done = request.dry_run || changes.is_empty();
+    let reactions =
+        reactions_out(manager.read_scoped(by, |scoped| reactions::to_new_specs(scoped, &changes)));
     let command = Command::ApplyServices { changes };
     manager.check_batch(by, vec![command.clone()])?;
     let consent = preview::consent(request.consent);
@@ -72,7 +84,7 @@ pub(super) async fn apply(
         judged => warnings.extend(judged?),
     }
     if is_done {
-        return Ok(reply(diffs, field_warnings, warnings));
+        return Ok(v1::ServicesApplied { reactions, ..reply(diffs, field_warnings, warnings) });
     }
 
     let grants: Vec<_> =
@@ -93,6 +105,7 @@ pub(super) async fn apply(
     let ((diffs, applied), _) = with_fields(manager, by, &grants, write).await?;
     Ok(v1::ServicesApplied {
         revision: Some(revision_out(applied.revision)),
+        reactions,
         ..reply(diffs, field_warnings, warnings)
     })
 }

@@ -14,19 +14,19 @@ use keyhole_state::plan::placement::place_new;
 use keyhole_state::plan::service_spec::{GrantArgs, ServiceArgs, UpdateArgs, check_on_rotate};
 use keyhole_state::plan::service_warnings::constraint_warnings;
 use keyhole_state::{
-    Command, Grant, LookupIntent, Rollout, ScopedState, Service, ServiceSpec, TaskAdmission,
+    Command, Grant, LookupIntent, Rollout, ScopedState, Service, ServiceSpec, State, TaskAdmission,
 };
 use keyhole_wire::records::{update_config, update_config_record};
 use tonic::Status;
 
 use super::fields::with_fields;
 use super::grant_edits::EditFindings;
-use super::{grant_edits, non_empty, preview, to_status};
+use super::{first_versions, grant_edits, non_empty, preview, to_status};
 use crate::authz::{Authorized, AuthorizedCaller, AuthorizedOperator, act};
 use crate::clock;
 use crate::codec::revision_out;
 use crate::labels;
-use crate::manager::{AppliedCommand, LIST_PAGE_SIZE, Manager, entropy};
+use crate::manager::{AppliedCommand, Manager, entropy};
 use crate::status::{invalid, rejected};
 
 type Reply<T> = Result<T, Status>;
@@ -38,6 +38,7 @@ pub(super) async fn create(
 ) -> Reply<v1::ServiceChanged> {
     let name: ServiceName = request.name.parse().map_err(invalid)?;
     let mut spec = service_args(&request).spec_without_grants().map_err(to_status)?;
+    first_versions::wait(manager, by).await?;
     let id = ServiceId::from_entropy(entropy()?);
     let create = async |inputs: Vec<v1::GrantInput>| {
         let grants: Result<_, PlanError> = manager.read_scoped(by, |scoped| {
@@ -63,7 +64,14 @@ pub(super) async fn update(
     by: &Authorized<act::UpdateService>,
     request: v1::UpdateServiceRequest,
 ) -> Reply<v1::ServiceChanged> {
+    // Below level 7, an update without edits has the same effect.
+    if request.abandons_replicas && manager.view(by, State::stores_rollout_history) {
+        let (id, _) = find(manager, by, &request.service)?;
+        let applied = manager.propose(by, Command::AbandonReplicas { id }).await?;
+        return service_changed(manager, by, &applied, id);
+    }
     check_on_rotate(&request.label_add).map_err(to_status)?;
+    first_versions::wait(manager, by).await?;
     // Docker replaces the containers, and nothing may hold up a revocation.
     let is_deployment = request.keep_running || request.label_add.contains_key(DOCKER_RECORD_LABEL);
     let is_revocation =
@@ -172,20 +180,6 @@ pub(super) async fn remove(
     Ok(v1::Removed { id: id.to_string(), name, warnings, ..v1::Removed::default() })
 }
 
-pub(super) async fn list(
-    manager: &Manager,
-    by: &Authorized<act::ListServices>,
-    _: v1::ListRequest,
-) -> Reply<v1::ServiceList> {
-    let services = manager
-        .list_paged(by, |scoped, last| {
-            let batch = scoped.services_after(last).take(LIST_PAGE_SIZE);
-            batch.map(|service| (service.id, info(scoped, service))).collect()
-        })
-        .await;
-    Ok(v1::ServiceList { services })
-}
-
 pub(super) async fn inspect(
     manager: &Manager,
     by: &Authorized<act::InspectService>,
@@ -276,15 +270,30 @@ fn service_changed(
 }
 
 pub(super) fn info(scoped: ScopedState<'_>, service: &Service) -> v1::ServiceInfo {
+    info_with(scoped, service, &|_| true)
+}
+
+pub(super) fn running_tasks(state: &State, service: &Service) -> u32 {
+    let running = state.tasks_of_service(service.id).running();
+    let admitted = running.filter(|task| state.admission(task) == TaskAdmission::Admitted);
+    u32::try_from(admitted.count()).unwrap_or(u32::MAX)
+}
+
+/// Describing a grant takes several look-ups, so a list may leave some out.
+pub(super) fn info_with(
+    scoped: ScopedState<'_>,
+    service: &Service,
+    is_listed: &dyn Fn(&Grant) -> bool,
+) -> v1::ServiceInfo {
     let state = scoped.state;
-    let running = state
-        .tasks_of_service(service.id)
-        .running()
-        .filter(|task| state.admission(task) == TaskAdmission::Admitted)
-        .count();
     let retained = service.retained.iter().map(|retained| v1::RetainedInfo {
         tasks: retained.tasks.iter().map(ToString::to_string).collect(),
-        grants: retained.grants.iter().map(|grant| grant_info(scoped, grant)).collect(),
+        grants: retained
+            .grants
+            .iter()
+            .filter(|grant| is_listed(grant))
+            .map(|grant| grant_info(scoped, grant))
+            .collect(),
     });
     let rollout = state.rollouts().get(&service.id);
     v1::ServiceInfo {
@@ -293,9 +302,9 @@ pub(super) fn info(scoped: ScopedState<'_>, service: &Service) -> v1::ServiceInf
         created_at: service.created_at.0,
         updated_at: service.updated_at.0,
         index: service.index,
-        spec: Some(spec_info(scoped, &service.spec)),
-        previous: service.previous.as_ref().map(|before| spec_info(scoped, before)),
-        running: u32::try_from(running).unwrap_or(u32::MAX),
+        spec: Some(spec_info(scoped, &service.spec, is_listed)),
+        previous: service.previous.as_ref().map(|before| spec_info(scoped, before, is_listed)),
+        running: running_tasks(state, service),
         retained: retained.collect(),
         has_failed_rollout: rollout.is_some_and(can_be_dismissed),
         has_fallback: service.fallback.is_some(),
@@ -333,10 +342,17 @@ fn grant_info(scoped: ScopedState<'_>, grant: &Grant) -> v1::GrantInfo {
     }
 }
 
-fn spec_info(scoped: ScopedState<'_>, spec: &ServiceSpec) -> v1::SpecInfo {
+fn spec_info(
+    scoped: ScopedState<'_>,
+    spec: &ServiceSpec,
+    is_listed: &dyn Fn(&Grant) -> bool,
+) -> v1::SpecInfo {
+    let listed = spec.grants.iter().filter(|grant| is_listed(grant));
+    let grants = Vec::from_iter(listed.map(|grant| grant_info(scoped, grant)));
     v1::SpecInfo {
         labels: labels::to_map(&spec.labels),
-        grants: spec.grants.iter().map(|grant| grant_info(scoped, grant)).collect(),
+        omitted_grants: u32::try_from(spec.grants.len() - grants.len()).unwrap_or(u32::MAX),
+        grants,
         constraints: spec.constraints.iter().map(ToString::to_string).collect(),
         pods: spec.pods.iter().map(ToString::to_string).collect(),
         any_node: spec.any_node,

@@ -4,22 +4,26 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use keyhole_audit::SecretVersionRef;
-use keyhole_domain::{Labels, Revision, SecretId, SecretName, ValueKey, Version};
+use keyhole_audit::{SecretRef, SecretVersionRef};
+use keyhole_domain::{
+    Labels, MAX_TEMPLATES_OF_INPUT, Revision, SecretId, SecretName, ValueKey, Version,
+};
 use keyhole_proto::v1;
 use keyhole_state::plan::labels::edit_labels;
 use keyhole_state::plan::results::{PendingResult, TemplateInput};
-use keyhole_state::{Command, LookupIntent, NewTemplate, ScopedState, Secret, Template};
+use keyhole_state::{
+    Command, LookupIntent, NewTemplate, Rejection, ScopedState, Secret, State, Template,
+};
 use tonic::Status;
 
 use super::replies::applied_items;
 use super::write::{NewVersions, WriteOptions, WritePlan, Written, write};
-use super::{results, to_status};
+use super::{compare, results, to_status};
 use crate::authz::{Authorized, AuthorizedOperator, act};
 use crate::codec::revision_out;
 use crate::manager::{Manager, entropy};
 use crate::seal::{OpaqueTemplate, TemplateText};
-use crate::status::{internal, invalid};
+use crate::status::{internal, invalid, rejected};
 use crate::values::{input_opener, open_sent_template, open_template, run_blocking, sealing_key};
 
 /// The log index that a command expects of a secret that does not exist yet.
@@ -55,6 +59,7 @@ pub(super) async fn apply(
             *reply = AppliedItem { labelled: planned.labelled || reply.labelled, ..planned };
             independent.extend(command);
         }
+        manager.view(by, |state| check_template_counts(state, &independent))?;
         Ok(WritePlan { independent, last: None, findings: versions.finish()?.findings })
     };
     let options = WriteOptions {
@@ -64,6 +69,25 @@ pub(super) async fn apply(
     };
     let written = write(manager, by, options, &mut plan).await?;
     Ok(applied_items(replies, written.secrets, written.report))
+}
+
+/// Each template is a command of its own, so the state would refuse only those beyond the limit.
+fn check_template_counts(state: &State, commands: &[Command]) -> Reply<()> {
+    let mut results = BTreeMap::<SecretId, BTreeSet<SecretId>>::new();
+    for command in commands {
+        let Command::WriteTemplate(new) = command else { continue };
+        for ValueKey { secret: input, .. } in &new.inputs {
+            let stored = || state.templates_of(*input).map(|template| template.secret).collect();
+            let of_input = results.entry(*input).or_insert_with(stored);
+            of_input.insert(new.result.id);
+            if of_input.len() > MAX_TEMPLATES_OF_INPUT
+                && let Some(input) = state.secrets().get(input)
+            {
+                return Err(rejected(&Rejection::TooManyResults { name: input.name.to_string() }));
+            }
+        }
+    }
+    Ok(())
 }
 
 /// The reply for one template, and the command to propose unless the template is up to date.
@@ -94,11 +118,8 @@ fn plan_template(
         && is_unchanged(manager, by, stored, &inputs, &text)?
     {
         // "Unchanged" tells the caller that it has guessed the stored text, so audit the match.
-        manager.audit.record_same_values(
-            by.actor(),
-            by.action(),
-            &[SecretVersionRef::plain(secret.id, &secret.name, secret.current)],
-        );
+        let equal = SecretVersionRef::plain(secret.id, &secret.name, secret.current);
+        compare::record(manager, by, request.dry_run, &[equal], &[]);
         let revision = Some(revision_out(Revision { incarnation, index: secret.index }));
         reply.secret = Some(v1::SecretChanged {
             revision,
@@ -114,7 +135,11 @@ fn plan_template(
     }
 
     let name = match &existing {
-        Some(secret) => secret.name.clone(),
+        Some(secret) => {
+            let different = SecretRef::named(secret.id, &secret.name);
+            compare::record(manager, by, request.dry_run, &[], &[different]);
+            secret.name.clone()
+        }
         None => name.parse().map_err(invalid)?,
     };
     let (new, warnings) = new_template(manager, by, name, existing.as_ref(), inputs, &text, None)?;

@@ -12,6 +12,7 @@ use futures::future::join_all;
 use keyhole_domain::{Timestamp, ValueKey};
 use keyhole_proto::v1;
 use keyhole_state::plan::doubts::Consent;
+use keyhole_state::plan::reactions;
 use keyhole_state::plan::write::{canary_warnings, lost_race, planned_versions};
 use keyhole_state::{Command, Rejection, State};
 use tonic::Status;
@@ -38,6 +39,8 @@ pub(super) struct WriteOptions<'a> {
     /// Overrides the dates in certificates.
     pub(super) expires_at: Option<Timestamp>,
     pub(super) writer: Writer,
+    /// Whether the values are random, and so can replace only passwords.
+    pub(super) is_generated: bool,
     pub(super) dry_run: bool,
     pub(super) canary: Option<&'a v1::TrialRequest>,
 }
@@ -152,7 +155,7 @@ impl Writing<'_> {
                 .map_err(|refusal| AttemptError::refused(refusal, is_batch))?;
         }
         preview::judge(options.consent, &doubts)?;
-        self.warn_of_canaries(&commands);
+        self.report_effects(&commands);
         if options.dry_run {
             self.preview(&commands);
             return Ok(());
@@ -171,11 +174,13 @@ impl Writing<'_> {
         Ok(())
     }
 
-    fn warn_of_canaries(&mut self, commands: &[Command]) {
+    fn report_effects(&mut self, commands: &[Command]) {
+        let report = &mut self.written.report;
         for command in commands {
-            let warnings =
-                self.manager.read_scoped(self.by, |scoped| canary_warnings(scoped, command));
-            self.written.report.warn_of_command(warnings);
+            self.manager.read_scoped(self.by, |scoped| {
+                report.warn_of_command(canary_warnings(scoped, command));
+                report.add_reactions(reactions::to_new_versions(scoped, command));
+            });
         }
     }
 

@@ -49,7 +49,7 @@ impl PodRestarts {
                 state.running_or_ended_task(task).is_some_and(|task| task.end.is_none())
             });
         });
-        let is_one_by_one = progress.steps.len() == 1 && !rollout.change.is_urgent;
+        let is_one_by_one = progress.steps.len() == 1 && !rollout.change.is_urgent();
         for step in &mut progress.steps {
             let task = step.replica.task;
             // A replica counts as a pod only while Kubernetes answers.

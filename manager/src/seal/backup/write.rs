@@ -329,6 +329,7 @@ mod tests {
                 has_failed: false,
                 has_failed_rollout: false,
                 is_leaked: false,
+                is_written: false,
             };
             Row::Version(id, Version::FIRST, version)
         };

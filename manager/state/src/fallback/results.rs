@@ -12,8 +12,8 @@ use keyhole_domain::{SecretId, ServiceId, ValueKey, Version};
 use super::WorkingVersion;
 use crate::apply::{ApplyContext, CommandEffects};
 use crate::{
-    Outcome, Rejection, RenderedResult, RolloutChange, RowKey, Secret, SecretVersion, Service,
-    State,
+    ChangeKind, Outcome, Rejection, RenderedResult, RolloutChange, RowKey, Secret, SecretVersion,
+    Service, State,
 };
 
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -112,7 +112,10 @@ impl State {
     ) {
         let Some(rollout) = self.rollouts.get(&service) else { return };
         let revision = self.revision();
-        let change = RolloutChange { revision, at, is_canary: false, ..rollout.change.clone() };
+        let mut change = RolloutChange { revision, at, ..rollout.change.clone() };
+        if change.is_preview() {
+            change.kind = ChangeKind::Value;
+        }
         self.begin_rollout(service, BTreeSet::from([carrier]), change, effects);
     }
 }

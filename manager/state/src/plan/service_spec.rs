@@ -15,7 +15,7 @@ use super::labels::edit_labels;
 use super::{PlanError, placement};
 use crate::{
     Command, Grant, GrantRequest, LookupIntent, Rejection, RunningTasks, ScopedState, Service,
-    ServiceRequest, Template,
+    ServiceRequest, State, Template,
 };
 
 /// A grant as the operator wrote it.
@@ -91,6 +91,7 @@ impl ServiceArgs<'_> {
             update: self.update,
         };
         spec.any_node = self.any_node == Some(true) && !spec.has_own_machines();
+        State::check_spec_size(&spec, self.grants.len())?;
         Ok(spec)
     }
 }
@@ -165,6 +166,7 @@ impl UpdateArgs<'_> {
             placement::add_node(scoped.state, &mut spec, node)?;
         }
         placement::check_update(service, &mut spec, self.any_node)?;
+        State::check_spec_size(&spec, spec.grants.len())?;
         Ok(Command::UpdateService { id: service.id, expected: service.index, spec, running })
     }
 

@@ -9,6 +9,7 @@ use crate::{Fallback, Finding, FindingKind, ScopedState, Secret, State, changed_
 
 /// A line lists this many secrets, and counts the others.
 const MAX_LISTED: usize = 5;
+const IF_CORRECT: &str = "if the current version is correct";
 
 /// What the health of its replicas says about a fallback.
 #[derive(Debug, Clone, Default)]
@@ -82,9 +83,11 @@ impl ScopedState<'_> {
                 retries.entry(fallback.versions[&secret.id].change).or_insert(&retried.name);
             }
         }
-        let retries = retries.values().rev().take(MAX_LISTED).map(|name| {
-            ("if the current version is correct", format!("keyhole secret retry {name}"))
-        });
+        let retries = retries
+            .values()
+            .rev()
+            .take(MAX_LISTED)
+            .map(|name| (IF_CORRECT, format!("keyhole secret retry {name}")));
         if outlook.are_older_versions_failing {
             return retries.chain(corrections).collect();
         }
@@ -130,10 +133,17 @@ impl Collector<'_> {
             let name = service.name.as_str();
             let outlook = self.facts.fallbacks.get(&service.id).cloned().unwrap_or_default();
             let remedies = visible.fallback_remedies(fallback, &outlook, self.facts.now);
+            let mut remedies = remedies.into_iter();
             let (purpose, command) = remedies
-                .into_iter()
                 .next()
                 .unwrap_or(("to list the tasks", format!("keyhole service ps {name}")));
+            // Only the operator knows whether the value is correct, so the entry has both commands.
+            let purpose = match remedies.find(|(purpose, _)| *purpose == IF_CORRECT) {
+                Some((_, retry)) if purpose != IF_CORRECT => {
+                    format!("{IF_CORRECT}, run '{retry}'; otherwise, {purpose}")
+                }
+                _ => purpose.to_owned(),
+            };
             let secrets =
                 changed_values(&fallback.versions).filter_map(|old| visible.secret(old.secret));
             let mut explains =
@@ -149,7 +159,7 @@ impl Collector<'_> {
                 at: fallback.at,
                 names: secrets.map(|secret| secret.name.to_string()).collect(),
                 explains,
-                ..Problem::with_purpose(ProblemKind::Fallback, name, &effect, purpose, command)
+                ..Problem::with_purpose(ProblemKind::Fallback, name, &effect, &purpose, command)
             });
         }
     }

@@ -34,17 +34,14 @@ impl Collector<'_> {
     pub(super) fn check_unstarted_rotators(&mut self) {
         let state = self.visible.state;
         let service = state.find_service(rotator::SERVICE, LookupIntent::Grant).ok();
-        let grants = service.into_iter().flat_map(|service| &service.spec.grants);
-        let logins = grants.filter_map(|grant| state.secrets().get(&grant.secret));
-        for login in logins {
-            let label = login.labels.value(rotator::LABEL);
-            let Some(name) = label.and_then(|name| name.parse().ok()) else { continue };
+        for (name, login) in state.rotator_logins() {
             let has_run = self.facts.rotators.contains_key(&name)
                 || state.secret_id(&name).is_some_and(|id| state.rotations().contains_key(&id));
             if !has_run && self.visible.has_secret_name(&name) {
                 let effect = format!(
-                    "its rotator has never run (if you have removed the secret, run 'keyhole \
-                     service update --secret-rm {} {}')",
+                    "its rotator has never run; it starts to work once an administrator has run \
+                     the SQL of 'keyhole rotator add' (if you no longer want the secret, run \
+                     'keyhole service update --secret-rm {} {}')",
                     login.name,
                     rotator::SERVICE
                 );

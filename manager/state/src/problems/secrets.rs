@@ -241,8 +241,8 @@ impl Collector<'_> {
             0 => format!("{first}: {no_user_text} it"),
             more => format!("{first} and {more} more: {no_user_text} them"),
         };
-        let note =
-            Problem::new(ProblemKind::Unused, "", text, format!("keyhole secret inspect {first}"));
+        let command = "keyhole secret ls -f unused=true".to_owned();
+        let note = Problem::new(ProblemKind::Unused, "", text, command);
         self.add(Problem { names, ..note });
     }
 }

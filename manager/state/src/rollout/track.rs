@@ -6,7 +6,9 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use keyhole_domain::{OnRotate, SecretId, ServiceId, Timestamp, Version};
 
-use super::{ChangedSecret, FindingKind, Rollout, RolloutChange, RolloutProgress, Step};
+use super::{
+    ChangeKind, ChangedSecret, FindingKind, Rollout, RolloutChange, RolloutProgress, Step,
+};
 use crate::apply::CommandEffects;
 use crate::{
     Command, Envelope, Grant, RowKey, Service, ServiceSpec, State, WorkingVersions, changed_values,
@@ -25,6 +27,17 @@ impl Rollout {
     /// The oldest change that it remembers, if it may have forgotten even older ones.
     pub fn oldest_after_forgetting(&self) -> Option<&RolloutChange> {
         self.earlier.get(self.earlier.len().checked_sub(MAX_EARLIER_CHANGES)?)
+    }
+
+    pub(super) fn abandon_paused_steps(&mut self) {
+        if self.progress.pause.is_some() {
+            self.progress.steps.clear();
+        }
+    }
+
+    pub(super) fn dismiss_failure(&mut self, at: Timestamp) {
+        self.progress.failure = None;
+        self.progress.judged_until = at;
     }
 
     /// Adds the crashed units and containers to a paused batch, so that the next change starts them
@@ -46,6 +59,7 @@ impl Rollout {
                     change: self.change.revision.index,
                     refusal: None,
                     first_read_millis: None,
+                    repeats: 0,
                 });
                 pause.get_or_insert_with(|| failure.finding.clone());
             }
@@ -70,13 +84,12 @@ impl State {
         if self.level < min_level::ROLLOUTS {
             return;
         }
+        let is_canary = matches!(envelope.command, Command::BeginTrial { .. });
         let change = RolloutChange {
             revision: self.revision(),
             at: envelope.at,
             secrets: Vec::new(),
-            is_urgent,
-            is_canary: matches!(envelope.command, Command::BeginTrial { .. }),
-            is_fallback: false,
+            kind: if is_canary { ChangeKind::Canary } else { ChangeKind::Value },
         };
         let mut released = BTreeMap::new();
         if self.level >= min_level::FALLBACKS {
@@ -105,6 +118,7 @@ impl State {
         for id in written_services {
             let replaced = self.track_spec_change(id, envelope.at, effects);
             affected.entry(id).or_default().extend(replaced);
+            self.watch_missed_changes(id, envelope.at, effects);
         }
         if let Command::ClaimTask { service, is_running: true, .. } = envelope.command {
             let rotated = self.track_late_task(service, effects);
@@ -122,8 +136,10 @@ impl State {
                     self.last_working(&envelope.command, service, &carriers, &released);
                 let mut secrets = self.changed_secrets(service, &carriers, &switches);
                 name_released(&mut secrets, &released, &last_working);
-                let is_urgent = is_urgent && !self.has_other_bad_value(service, &switches);
-                let change = RolloutChange { secrets, is_urgent, ..change.clone() };
+                let mut change = RolloutChange { secrets, ..change.clone() };
+                if is_urgent && !self.has_other_bad_value(service, &switches) {
+                    change.kind = ChangeKind::UrgentValue;
+                }
                 self.begin_rollout(service, carriers, change, effects).last_working = last_working;
             }
         }
@@ -181,7 +197,9 @@ impl State {
             return BTreeSet::new();
         };
         let Some(before) = &service.previous else { return BTreeSet::new() };
-        if service.index != self.index {
+        // A deploy script repeats its update. Below level 7, that stands for `--force`.
+        let is_spec_unchanged = *before == service.spec;
+        if service.index != self.index || (is_spec_unchanged && self.stores_rollout_history()) {
             return BTreeSet::new();
         }
         let mut changed = self.replaced_secrets(&before.grants, &service.spec.grants);
@@ -195,12 +213,11 @@ impl State {
                     .as_ref()
                     .is_none_or(|cause| cause.kind == FindingKind::UnhandledSignal)
             {
-                let change = RolloutChange {
-                    revision: self.revision(),
-                    at,
-                    is_urgent: false,
-                    ..rollout.change.clone()
-                };
+                let mut change =
+                    RolloutChange { revision: self.revision(), at, ..rollout.change.clone() };
+                if change.is_urgent() {
+                    change.kind = ChangeKind::Value;
+                }
                 self.begin_rollout(id, BTreeSet::new(), change, effects);
             }
         } else if before.restarts() != service.spec.restarts() {
@@ -210,7 +227,6 @@ impl State {
             && let Some(rollout) = self.rollouts.get_mut(&id)
         {
             // The pause stays: an unrelated update must not give a bad value to the next replica.
-            let is_spec_unchanged = *before == service.spec;
             // Once dismissed, failing workers count as routine, and would let the next value pass.
             let keeps_failure = !is_spec_unchanged
                 && self.level >= min_level::PACED_NOTIFICATIONS
@@ -220,14 +236,13 @@ impl State {
                     .pause
                     .as_ref()
                     .is_some_and(|cause| cause.kind == FindingKind::KeepsExiting);
-            if is_spec_unchanged && rollout.progress.pause.is_some() {
-                rollout.progress.steps.clear();
-            } else if !is_spec_unchanged && service.spec.restarts() {
+            if is_spec_unchanged {
+                rollout.abandon_paused_steps();
+            } else if service.spec.restarts() {
                 rollout.keep_lost_replicas();
             }
             if !keeps_failure {
-                rollout.progress.failure = None;
-                rollout.progress.judged_until = at;
+                rollout.dismiss_failure(at);
             }
             rollout.index = self.index;
             effects.rows.insert(RowKey::Rollout(id));
@@ -256,7 +271,7 @@ impl State {
     }
 
     /// The old and new secret of each target that is in both lists with different content.
-    fn replaced_secrets(&self, before: &[Grant], after: &[Grant]) -> BTreeSet<SecretId> {
+    pub(crate) fn replaced_secrets(&self, before: &[Grant], after: &[Grant]) -> BTreeSet<SecretId> {
         let content = |grant: &Grant| {
             let current = self.secrets.get(&grant.secret).map(|secret| secret.current);
             (grant.secret, grant.pinned.or(current))
@@ -383,15 +398,18 @@ impl State {
         self.rollouts.entry(service).or_insert(rollout)
     }
 
-    /// The last reloads of a rollout can fail without a pause, because no replica is left to protect.
+    /// A failure causes no pause if no replica is left to protect, as after the last reloads.
     fn awaits_retry(&self, rollout: &Rollout) -> bool {
         let on_rotate =
             self.services.get(&rollout.service).and_then(|service| service.spec.on_rotate());
-        let has_failed_reload = self.level >= min_level::FALLBACKS
-            && on_rotate == Some(OnRotate::Reload)
-            && rollout.progress.failure.is_some()
-            && rollout.change.revision != self.revision();
-        rollout.progress.pause.is_some() || has_failed_reload
+        let can_retry = match on_rotate {
+            Some(OnRotate::Reload) => self.level >= min_level::FALLBACKS,
+            Some(_) => self.level >= min_level::RETRIED_CRASHES,
+            None => false,
+        };
+        let has_failed =
+            rollout.progress.failure.is_some() && rollout.change.revision != self.revision();
+        rollout.progress.pause.is_some() || (can_retry && has_failed)
     }
 
     /// Resumes the paused rollouts of the `named` secrets. A rollback to the current version

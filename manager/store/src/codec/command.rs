@@ -38,6 +38,7 @@ oneof!(Command as envelope::Command,
         ForgetRemovedSecrets {}
         CreateService { id, name, spec }
         RollbackService { id }
+        AbandonReplicas { id }
         OpenWindow { id }
         RemoveService { id }
         ClaimTask { id, service, node, cgroup, pod, is_running, succeeds }

@@ -6,9 +6,10 @@ use keyhole_domain::{JoinTerms, Timestamp, ValueKey, Version};
 use keyhole_proto::v1::{self, rotation_row, row, store_keys};
 use keyhole_state::{
     ArchivedVersion, AuditHead, CanaryTask, CanaryVersion, Cluster, Credential, CredentialStatus,
-    ExpiredNode, ForcedRemoval, GroupToken, Node, Origin, RemovedSecret, RetainedGrants,
-    Revocation, RevokedSecret, Rotation, RotationRequest, Row, Secret, SecretVersion, Service,
-    Shred, StoreItem, StoreKeyId, StoreKeys, StoreReport, Task, TaskEnd, Template,
+    ExpiredNode, ForcedRemoval, FormerUser, GroupToken, Node, Origin, RemovedSecret,
+    RetainedGrants, Revocation, RevokedSecret, Rotation, RotationRequest, Row, Secret,
+    SecretVersion, Service, Shred, StoreItem, StoreKeyId, StoreKeys, StoreReport, Task, TaskEnd,
+    Template,
 };
 use prost::Message;
 
@@ -71,6 +72,7 @@ fn version_out(key: ValueKey, stored: &SecretVersion) -> v1::VersionRow {
         has_failed: stored.has_failed,
         has_failed_rollout: stored.has_failed_rollout,
         is_leaked: stored.is_leaked,
+        is_written: stored.is_written,
     }
 }
 
@@ -85,6 +87,7 @@ fn version_in(row: v1::VersionRow) -> Result<(ValueKey, SecretVersion)> {
         has_failed: row.has_failed,
         has_failed_rollout: row.has_failed_rollout,
         is_leaked: row.is_leaked,
+        is_written: row.is_written,
     };
     let secret = WireForm::from_wire(row.secret, "version.secret")?;
     Ok((ValueKey { secret, version: WireForm::from_wire(row.version, "version.version")? }, stored))
@@ -134,8 +137,9 @@ record!(Rotation as v1::RotationRow, "rotation." {
 });
 record!(Secret as v1::SecretRow, "secret." {
     id, name, labels, created_at, updated_at, index, current, last, origin, canary as trial,
-    on_removed_node; versions
+    on_removed_node, former_users; versions
 });
+record!(FormerUser as v1::FormerUser, "secret.former_user." { service, version });
 record!(CanaryVersion as v1::TrialRecord, "trial." { version, index, canaries });
 record!(CanaryTask as v1::trial_record::Canary, "canary." { task, service, node, may_move });
 record!(Origin as v1::OriginRecord, "origin." { item, index, taken });

@@ -647,7 +647,10 @@ async fn report_reads(
     let count = report.reads.len();
     let lost = report.lost_reads;
     match timeout(CALL_TIMEOUT, client.report(report)).await {
-        Ok(Ok(reply)) if reply.get_ref().has_reads => reads.confirm(count, lost),
+        Ok(Ok(reply)) if reply.get_ref().has_reads => {
+            reads.confirm(count, lost);
+            reads.collect().await;
+        }
         _ => sleep(RETRY_DELAY).await,
     }
     FinishedCall::ReadsReported

@@ -359,6 +359,7 @@ mod tests {
                 None,
             ),
             since: Timestamp(1),
+            login_uid: None,
         }
     }
 

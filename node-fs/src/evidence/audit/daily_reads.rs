@@ -1,5 +1,5 @@
-//! The reads to report to a manager: the first of each day per service, secret, version, program
-//! and outcome.
+//! The reads to report to a manager: the first of each day per service, secret, version, program,
+//! person and outcome.
 //!
 //! They are tracked in memory, because a busy task can rotate all other lines out of the audit log.
 //! Invariant: a read stays queued until a manager has confirmed it, or it is counted as lost.
@@ -30,6 +30,8 @@ const MAX_PENDING: usize = 100_000;
 const MAX_SEEN: usize = 1_000_000;
 /// The most reads in one report.
 const MAX_REPORTED: usize = 500;
+/// After a report, further reads are collected for this long. A program often reads many files in a row.
+const COLLECT_TIME: Duration = Duration::from_millis(200);
 /// Reads that are still unconfirmed after this time are saved for the next worker.
 const SAVE_DELAY: Duration = Duration::from_secs(1);
 
@@ -96,7 +98,7 @@ impl DailyReads {
     pub(super) fn record(&self, open: &OpenAttempt) {
         let mut program = open.process.as_deref().map_or("", |process| &process.program);
         let file = self.hasher.hash_one((&open.service, open.secret_id));
-        let value = (file, open.version, open.refused.is_some());
+        let value = (file, open.version, open.login_uid, open.refused.is_some());
         let key = self.hasher.hash_one((value, program));
 
         let mut table = self.table.lock();
@@ -138,6 +140,7 @@ impl DailyReads {
             program: program.to_owned(),
             is_refused: open.refused.is_some(),
             count,
+            login_uid: open.login_uid,
         });
         self.added.notify_one();
         self.changed.notify_one();
@@ -167,6 +170,13 @@ impl DailyReads {
         table.pending.drain(..reads);
         table.lost = table.lost.saturating_sub(lost);
         self.changed.notify_one();
+    }
+
+    /// Waits until the next report is worth a call.
+    pub async fn collect(&self) {
+        if self.table.lock().pending.len() < MAX_REPORTED {
+            tokio::time::sleep(COLLECT_TIME).await;
+        }
     }
 
     /// Saves the pending reads soon after each change.

@@ -19,6 +19,7 @@ fn open(version: u64) -> OpenAttempt {
         version,
         target: "tls/pw".to_owned(),
         uid: 7,
+        login_uid: None,
         pid: 8,
         process: Some(Arc::new(Process {
             id: ProcessId { pid: 6, start: 1 },

@@ -94,7 +94,7 @@ impl ExitLog {
             table.import(saved);
         }
         if table.lost_at.is_some() {
-            self.changed.notify_one();
+            self.note_change();
         }
         for &key in table.watched.keys() {
             // In the background, because readers wait for this worker.

@@ -60,7 +60,7 @@ impl ExitLog {
             let mut table = exits.table.lock();
             table.workers.remove(&id);
             if outcome.is_some_and(|outcome| table.worker_failures.record(read, outcome, now())) {
-                exits.changed.notify_one();
+                exits.note_change();
             }
         });
     }

@@ -36,6 +36,10 @@ pub(super) fn report(
     for exit in exits.iter_mut().rev() {
         exit.is_replaced |= !later.insert(exit.run.workload.clone());
         let mut report = final_report(exit).unwrap_or_else(|| classify(exit, &running, platforms));
+        // Only a deliberate stop matters of a run that has not read anything.
+        if !report.is_stopped && !exit.has_recent_receipt() {
+            continue;
+        }
         if !exit.is_replaced {
             add_current_state(&mut report, exit, &platforms.query(&exit.run.workload));
         }

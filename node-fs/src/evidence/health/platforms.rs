@@ -73,6 +73,10 @@ impl WorkloadState {
         }
     }
 
+    pub(super) fn is_stopping(&self) -> bool {
+        matches!(self, Self::Unit(unit) if unit.text("ActiveState") == "deactivating")
+    }
+
     /// Whether a workload that does not run has no need to: it is gone, or starts on demand.
     pub(super) fn needs_no_start(&self) -> bool {
         match self {

@@ -20,11 +20,13 @@ use crate::kernel::clock::now;
 use crate::kernel::process_handle::{ProcessHandle, TICK_NANOS, started_at};
 use crate::memory::registry::{Task, TaskKind, cgroup_exists};
 
-/// After this long without a survey, it is unknown when a replica's health changed.
-const HISTORY_LIFETIME: Duration = Duration::from_secs(180);
+/// After this time, a search finds what has caused no event, such as a paused container.
+pub(super) const SEARCH_LIFETIME: Duration = Duration::from_secs(150);
+/// After this long without a search, it is unknown when a replica's health changed.
+const HISTORY_LIFETIME: Duration = SEARCH_LIFETIME.saturating_add(Duration::from_secs(30));
 
 /// A running replica.
-#[derive(Debug)]
+#[derive(Debug, Clone)]
 pub(super) struct Replica {
     pub(super) task: Arc<Task>,
     pub(super) run: Run,
@@ -57,7 +59,7 @@ struct Observation {
 }
 
 impl HealthHistory {
-    pub(super) fn forget_old(&mut self) {
+    fn forget_old(&mut self) {
         self.0.retain(|_, observed| observed.last_seen.elapsed() < HISTORY_LIFETIME);
     }
 
@@ -98,8 +100,9 @@ impl<'a> ReplicaSearch<'a> {
     /// The replicas of each of these services.
     pub(super) fn replicas(
         mut self,
-        requests: &BTreeMap<String, v1::HealthQuestion>,
+        requests: &BTreeMap<&str, &v1::HealthQuestion>,
     ) -> BTreeMap<String, Vec<Replica>> {
+        self.history.forget_old();
         let live = self.sources.updater.tasks();
         let assignment = self.sources.updater.assignment();
         let mut tasks = Vec::new();

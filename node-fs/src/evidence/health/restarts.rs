@@ -32,10 +32,13 @@ const ORDER_LIFETIME: Duration = Duration::from_secs(3600);
 /// Announces that a canary task is restarting, so that its successor becomes the canary.
 pub type SetRestarting = Arc<dyn Fn(&Task) + Send + Sync>;
 
-/// The orders that this worker has begun, by task, run and change.
+/// The task, the run, the change and the number of the repeat.
+type OrderKey = (String, String, u64, u32);
+
+/// The orders that this worker has begun.
 pub(super) struct RestartOrders {
     set_restarting: SetRestarting,
-    started: BTreeMap<(String, String, u64), Order>,
+    started: BTreeMap<OrderKey, Order>,
 }
 
 struct Order {
@@ -104,7 +107,7 @@ impl RestartOrders {
             let Some(run) = replica.map(|replica| &replica.run).or(exited) else { continue };
 
             let state = platforms.query(&run.workload);
-            let key = (order.task.clone(), order.run.clone(), request.change);
+            let key = order_key(request, order);
             let mut fail = |reason| {
                 failed_orders.push(v1::FailedOrder { order: Some(order.clone()), why: reason })
             };
@@ -123,20 +126,27 @@ impl RestartOrders {
             }
             let is_to_start = order.is_broken
                 && exit.and_then(final_report).is_some_and(|report| !report.is_stopped);
+            let stopped = stopped_by_others(exits, run, &state);
             let started = self
                 .started
                 .get_mut(&key)
                 .filter(|started| !(started.is_notification && is_to_start));
-            if replica.is_none() && state.needs_no_start() {
+            if replica.is_none() && (state.needs_no_start() || stopped.is_some_and(is_target)) {
                 fail(None);
+            } else if stopped.is_some() {
+                // The leader decides whether the other replicas wait for this stopped successor.
             } else if let Some(started) = started {
                 started.last_mentioned = Instant::now();
                 let is_following =
                     matches!(&state, WorkloadState::Container(guest) if guest.follows_its_host());
-                if !is_following && let Some(reason) = started.failure(state.down_reason()) {
+                // A stop cancels the restart's job at once, but only the exit shows that somebody has asked for it.
+                if !is_following
+                    && !state.is_stopping()
+                    && let Some(reason) = started.failure(state.down_reason())
+                {
                     fail(Some(reason));
                 }
-            } else if request.may_act
+            } else if (request.may_act || (request.may_repeat && order.repeats > 0))
                 && let Some(action) = Action::choose(state, replica, order, request.only_term)
             {
                 tracing::info!(task = %run.task, service = run.service, workload = ?run.workload, "restarting a program for a new version");
@@ -156,7 +166,7 @@ impl RestartOrders {
     /// A restarted container is not healthy until those in its namespaces run, too.
     pub(super) fn hold_back(&self, request: &v1::HealthQuestion, replicas: &mut [Replica]) {
         for order in &request.orders {
-            let key = (order.task.clone(), order.run.clone(), request.change);
+            let key = order_key(request, order);
             let Some(started) = self.started.get(&key) else { continue };
             let successors = replicas.iter_mut().filter(|replica| {
                 started.container.as_ref() == Some(&replica.run.workload)
@@ -211,6 +221,18 @@ impl RestartOrders {
             })
             .map(drop)
     }
+}
+
+fn order_key(request: &v1::HealthQuestion, order: &v1::RestartOrder) -> OrderKey {
+    (order.task.clone(), order.run.clone(), request.change, order.repeats)
+}
+
+/// The last run of a workload that is down, if somebody else has asked for its exit.
+fn stopped_by_others<'a>(exits: &'a [Exit], run: &Run, state: &WorkloadState) -> Option<&'a Run> {
+    state.down_reason()?;
+    let last = exits.iter().rfind(|exit| exit.run.workload == run.workload)?;
+    (final_report(last)?.is_stopped && !last.run.is_ordered && !last.is_replaced)
+        .then_some(&last.run)
 }
 
 impl Order {
@@ -269,7 +291,7 @@ impl Action {
             // Nothing might start it again after a signal.
             WorkloadState::Removed if replica?.status.platform == v1::Platform::Container => None,
             // Somebody is stopping it, perhaps an earlier worker for this order.
-            WorkloadState::Unit(unit) if unit.text("ActiveState") == "deactivating" => None,
+            _ if state.is_stopping() => None,
             WorkloadState::Unit(unit) if !(prefers_signal && unit.text("Restart") == "always") => {
                 Some(Self::Unit {
                     name: unit.text("Id").to_owned(),

@@ -13,6 +13,7 @@ fn task(n: u8, scratch: &Scratch) -> Task {
         service_id: None,
         kind: TaskKind::from_stored(cgroup.id().0, cgroup.path().to_owned(), true, None),
         since: Timestamp(5),
+        login_uid: None,
     }
 }
 
@@ -86,8 +87,14 @@ fn a_list_of_format_1_is_restored() {
 fn write_legacy_list(dir: &Path, tasks: &LiveTasks) -> Result<(), RegistryError> {
     let listed = tasks.values().filter(|task| task.cgroup().is_some());
     let tasks = listed.map(|task| StoredTask::from(&**task)).collect();
-    let stored =
-        TaskFile { format: FORMAT, boot: boot_id()?, tasks, sha256: None, service_id: None };
+    let stored = TaskFile {
+        format: FORMAT,
+        boot: boot_id()?,
+        tasks,
+        sha256: None,
+        service_id: None,
+        login_uid: None,
+    };
     write(&dir.join(LEGACY_FILE), stored)
 }
 

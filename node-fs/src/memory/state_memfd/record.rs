@@ -175,6 +175,7 @@ fn registered_task(task: &Task) -> v1::RegisteredTask {
         path: path.as_os_str().as_bytes().to_vec().into(),
         own,
         since: task.since.0,
+        login_uid: task.login_uid,
         pod: task.pod().cloned().map(|Pod { namespace, name, uid, account }| v1::PodRecord {
             namespace,
             name,
@@ -193,6 +194,7 @@ fn known_file(file: &ShownFile, state: FileState) -> v1::KnownFile {
             id: file.grant,
             value: file.value,
             size: file.size,
+            is_written: file.is_written,
             name: file.secret.clone(),
             target: file.target.clone(),
             uid: file.uid,
@@ -267,6 +269,7 @@ fn task(task: v1::RegisteredTask) -> Result<Task, RecordError> {
             }),
         ),
         since: Timestamp(task.since),
+        login_uid: task.login_uid,
     })
 }
 
@@ -305,6 +308,7 @@ fn file(known: v1::KnownFile) -> Result<(ShownFile, FileState), RecordError> {
         grant: grant.id,
         value: grant.value,
         size: grant.size,
+        is_written: grant.is_written,
         secret: grant.name,
         target: grant.target,
         uid: grant.uid,

@@ -88,13 +88,14 @@ impl Snapshot {
 }
 
 /// A state with `n` tasks. The service name of the first task has about 1 KiB. Each further name is
-/// about 1 KiB longer.
+/// about 1 KiB longer. The first task has only what [`GOLDEN`] can hold.
 fn state(n: u8) -> Snapshot {
     let key = |n| name(n, 1);
     let grant = |n: u8| AssignedGrant {
         id: GrantId(n.into()),
         value: key(n),
         size: u32::from(n) * 1024,
+        is_written: n > 1,
         name: "pw".parse().unwrap(),
         target: "tls/pw".parse().unwrap(),
         uid: 1,
@@ -134,6 +135,7 @@ fn state(n: u8) -> Snapshot {
             None,
         ),
         since: Timestamp(n.into()),
+        login_uid: (n > 1).then_some(n.into()),
     };
     let views: BTreeMap<_, _> = view.task_views().collect();
     let task_state = |assigned: AssignedTask| {

@@ -29,6 +29,7 @@ fn assignment(version: u64) -> Assignment {
         id: GrantId(1),
         value: key(version),
         size: 1,
+        is_written: false,
         name: "password".parse().unwrap(),
         target: "password".parse().unwrap(),
         uid: 0,

@@ -67,6 +67,7 @@ fn task(n: u8) -> Task {
         service_id: None,
         kind: crate::memory::registry::TaskKind::from_stored(n.into(), "/cg".into(), true, None),
         since: Timestamp(1),
+        login_uid: None,
     }
 }
 
@@ -89,6 +90,7 @@ fn assigned(n: u8, version: u64, size: usize) -> AssignedTask {
         id: GrantId(n.into()),
         value: key(version),
         size: size.try_into().unwrap(),
+        is_written: false,
         name: "pw".parse().unwrap(),
         target: "pw".parse().unwrap(),
         uid: 0,

@@ -22,7 +22,7 @@ use crate::kernel::cgroups::{
     TaskCgroups,
 };
 use crate::kernel::clock::now;
-use crate::kernel::mountinfo;
+use crate::kernel::{mountinfo, processes};
 use crate::memory::registry::{self, LiveTasks, RegisteredCgroup, RegistryError, Task, TaskKind};
 use crate::serve::containers::VolumeUsers;
 use crate::serve::mounter::Mounter;
@@ -192,6 +192,7 @@ impl TaskControl {
                 service_id: None,
                 kind: TaskKind::Cgroup(RegisteredCgroup { id: cgroup.id(), path, own: true }),
                 since: now(),
+                login_uid: caller.and_then(processes::login_uid),
             };
             if let Err(error) = tasks.start(&task, OnTimeout::Fail(wait)).await {
                 tasks.roll_back(&task, &error).await;
@@ -229,7 +230,7 @@ impl TaskControl {
         let (path, cgroup) = adopt(&self.root, &self.updater.tasks(), &selector, allow_delegated)?;
         let id = random_task_id()?;
         let kind = TaskKind::Cgroup(RegisteredCgroup { id: cgroup, path, own: false });
-        let task = Task { id, service, service_id: None, kind, since: now() };
+        let task = Task { id, service, service_id: None, kind, since: now(), login_uid: None };
         let tasks = self.clone();
         let work = async move {
             if let Err(error) = tasks.start(&task, on_timeout).await {
@@ -313,6 +314,7 @@ impl TaskControl {
             service_id: None,
             kind: TaskKind::Volume(path.clone()),
             since: now(),
+            login_uid: None,
         };
         let tasks = self.clone();
         // As in `run`, the work continues if the caller disconnects.
@@ -342,7 +344,7 @@ impl TaskControl {
         check_service(&service)?;
         let id = random_task_id()?;
         let kind = TaskKind::Pod(target.clone(), pod);
-        let task = Task { id, service, service_id: None, kind, since: now() };
+        let task = Task { id, service, service_id: None, kind, since: now(), login_uid: None };
         self.agent.set_token(id, token);
         let started = self.start_and_mount_pod(&task, target).await;
         if let Err(error) = &started {

@@ -10,7 +10,7 @@ use tonic::Status;
 use super::tasks::TaskControl;
 use crate::evidence::audit::{Audit, WindowRequest};
 use crate::evidence::members::volumes_of;
-use crate::kernel::processes::read_text;
+use crate::kernel::processes::login_uid;
 use crate::memory::registry::Task;
 
 /// `which` is a service's name or a task's id, and `pid` is the caller.
@@ -42,8 +42,7 @@ pub(super) async fn open(
             "a task cannot open its own window; run this outside its unit or container",
         ));
     }
-    let login_uid = read_text(pid, "loginuid").ok().and_then(|text| text.trim().parse().ok());
-    let login_uid = login_uid.filter(|uid| *uid != u32::MAX);
+    let login_uid = login_uid(pid);
     for task in &tasks {
         let request = WindowRequest {
             task: task.id.to_string(),

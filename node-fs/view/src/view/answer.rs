@@ -295,8 +295,7 @@ impl View {
         ino: Ino,
         size: u32,
     ) -> Result<XattrAnswer, Denial> {
-        let names =
-            if self.caller_file(caller, ino).is_some() { xattr::names() } else { Vec::new() };
+        let names = self.caller_file(caller, ino).map(xattr::names).unwrap_or_default();
         XattrAnswer::new(names, size)
     }
 

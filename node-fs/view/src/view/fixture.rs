@@ -28,6 +28,7 @@ pub(crate) fn grant(id: u64, target: &str, v: u64) -> AssignedGrant {
         id: GrantId(id),
         value: ValueKey { secret: SecretId::from_entropy([byte; 16]), version: version(v) },
         size: u32::try_from(id * 1000 + v).unwrap(),
+        is_written: false,
         name: format!("secret{id}").parse().unwrap(),
         target: target.parse().unwrap(),
         uid: 1000 + u32::from(byte),

@@ -487,6 +487,7 @@ fn xattrs_are_for_the_files_own_task() {
     assert_eq!(get(own, pw, "user.keyhole.secret", 6), Err(Denial::ShortBuffer));
     assert_eq!(get(own, pw, "user.keyhole.secret", 0), Ok(XattrAnswer::Size(7)));
     assert_eq!(get(own, pw, "security.capability", 100), Err(Denial::NoAttribute));
+    assert_eq!(get(own, pw, "user.keyhole.written", 100), Err(Denial::NoAttribute));
     assert_eq!(get(own, tls, "user.keyhole.secret", 100), Err(Denial::NoAttribute));
     let list = "user.keyhole.secret\0user.keyhole.version\0";
     assert_eq!(view.listxattr(own, pw, 100), data(list));

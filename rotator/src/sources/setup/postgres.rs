@@ -1,4 +1,6 @@
 //! The administrator's SQL for PostgreSQL.
+//!
+//! Invariant: it needs only `CREATEROLE` and the admin option on the old role, and is one transaction.
 
 use super::{Setup, SetupMode, alternating_role_names};
 use crate::sources::failure::Failure;
@@ -28,7 +30,16 @@ pub(super) fn sql(setup: &Setup) -> Result<String, Failure> {
         String::new()
     };
     let connect = match &settings.dbname {
-        Some(name) => format!("GRANT CONNECT ON DATABASE \"{name}\" TO \"{rotator}\";\n"),
+        // Without the right to grant it, GRANT only warns.
+        Some(name) => format!(
+            r#"GRANT CONNECT ON DATABASE "{name}" TO "{rotator}";
+DO $$ BEGIN
+    IF NOT has_database_privilege('{rotator}', '{name}', 'CONNECT') THEN
+        RAISE 'you may not grant CONNECT on the database {name}; run this as its owner';
+    END IF;
+END $$;
+"#
+        ),
         None => String::new(),
     };
     let revoke_login = if setup.mode != SetupMode::RevokeLogin {
@@ -58,6 +69,8 @@ END $$;"#
     Ok(format!(
         r#"-- The roles for Keyhole's secret {secret}. pg_hba.conf has to admit {first}, {second} and {rotator}.
 BEGIN;
+-- Otherwise the server would remark on rights that you lack, and do not need.
+SET LOCAL client_min_messages = error;
 -- These two roles alternate. They act as {like}, and get its settings, such as search_path.
 DO $$ DECLARE
     turn text;
@@ -83,15 +96,26 @@ BEGIN
         EXECUTE format('ALTER ROLE %I SET role = "{like}"', turn);
     END LOOP;
     IF to_regrole('"{rotator}"') IS NULL THEN
-        CREATE ROLE "{rotator}" CREATEROLE IN ROLE pg_read_all_stats, pg_signal_backend;
-    ELSIF NOT EXISTS (SELECT FROM pg_auth_members WHERE member = to_regrole('"{rotator}"') AND roleid = 'pg_signal_backend'::regrole) THEN
+        CREATE ROLE "{rotator}" CREATEROLE;
+    ELSIF NOT EXISTS (SELECT FROM pg_auth_members WHERE member = to_regrole('"{rotator}"')
+        AND roleid IN ('"{first}"'::regrole, '"{second}"'::regrole, 'pg_signal_backend'::regrole)) THEN
         RAISE '{rotator} exists, and Keyhole has not created it';
     END IF;
+    -- As a member of the two roles, it can see and close their sessions even without these.
+    FOREACH turn IN ARRAY ARRAY['pg_read_all_stats', 'pg_signal_backend'] LOOP
+        BEGIN
+            IF NOT pg_has_role('{rotator}', turn, 'MEMBER') THEN
+                EXECUTE format('GRANT %I TO "{rotator}"', turn);
+            END IF;
+        EXCEPTION WHEN insufficient_privilege THEN NULL;
+        END;
+    END LOOP;
 END $$;
 -- The rotator changes their passwords. Only Keyhole has its own one.
 ALTER ROLE "{rotator}" LOGIN PASSWORD '{verifier}';
 GRANT "{first}", "{second}" TO "{rotator}" WITH ADMIN OPTION;
-{connect}{revoke_login}
+{connect}SET LOCAL client_min_messages = warning;
+{revoke_login}
 COMMIT;
 "#
     ))

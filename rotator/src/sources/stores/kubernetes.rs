@@ -1,6 +1,7 @@
 //! The Secrets of one Kubernetes namespace, through `kubectl`.
 
 use std::collections::BTreeMap;
+use std::time::Duration;
 
 use serde::Deserialize;
 use tokio::process::Command;
@@ -10,6 +11,9 @@ use crate::stores::fetch::{FetchedItem, FieldValue};
 
 /// These belong to Kubernetes and Helm, and no application reads them.
 const EXCLUDE_SYSTEM_TYPES: &str = "--field-selector=type!=kubernetes.io/service-account-token,type!=helm.sh/release.v1,type!=bootstrap.kubernetes.io/token";
+
+/// Not `--request-timeout`, with which kubectl ignores the service account of its pod.
+const KUBECTL_TIMEOUT: Duration = Duration::from_secs(20);
 
 #[derive(Deserialize)]
 struct SecretList {
@@ -38,13 +42,7 @@ pub(super) async fn fetch(page: &mut PageBuilder<'_>) -> Result<(), Stop> {
         .filter(|namespace| !namespace.is_empty())
         .ok_or_else(|| Failure::new("the setting namespace is missing"))?;
     let mut command = Command::new("kubectl");
-    command.args([
-        "get",
-        "secrets",
-        "--output=json",
-        "--request-timeout=20s",
-        EXCLUDE_SYSTEM_TYPES,
-    ]);
+    command.args(["get", "secrets", "--output=json", EXCLUDE_SYSTEM_TYPES]);
     let options = [
         ("namespace", Some(namespace)),
         ("selector", selector),
@@ -53,7 +51,14 @@ pub(super) async fn fetch(page: &mut PageBuilder<'_>) -> Result<(), Stop> {
     ];
     command
         .args(options.iter().filter_map(|(name, value)| Some(format!("--{name}={}", (*value)?))));
-    let SecretList { mut items } = run_json(&mut command, b"").await?;
+    let Ok(list) = tokio::time::timeout(KUBECTL_TIMEOUT, run_json(&mut command, b"")).await else {
+        let seconds = KUBECTL_TIMEOUT.as_secs();
+        return Err(Failure::new(format!(
+            "kubectl did not finish within {seconds} s; check that it can reach the API server"
+        ))
+        .into());
+    };
+    let SecretList { mut items } = list?;
     if items.is_empty() {
         return Err(Failure::new(format!(
             "Kubernetes has no matching Secret in the namespace {namespace}: check namespace, \

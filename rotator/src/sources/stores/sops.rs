@@ -2,7 +2,6 @@
 
 use std::collections::BTreeMap;
 use std::io::Read;
-use std::path::Path;
 
 use base64::Engine;
 use base64::engine::general_purpose::URL_SAFE_NO_PAD;
@@ -19,7 +18,7 @@ const MAX_FILE_BYTES: u64 = 16 << 20;
 /// An encrypted file. It is read once, so that stamp and values are from the same moment.
 struct SopsFile<'a> {
     content: Vec<u8>,
-    format: &'a str,
+    format: &'static str,
     age_key: Option<&'a str>,
     /// A hash of the ciphertext, which says nothing about a value.
     stamp: String,
@@ -87,13 +86,14 @@ impl<'a> SopsFile<'a> {
         format: Option<&'a str>,
         age_key: Option<&'a str>,
     ) -> Result<Self, Failure> {
-        let format = match format.or(Path::new(path).extension().and_then(|text| text.to_str())) {
-            Some("yaml" | "yml") => "yaml",
-            Some("env" | "dotenv") => "dotenv",
-            Some(format @ ("json" | "ini")) => format,
-            // SOPS keeps such a file as JSON with the one key `data`.
-            Some("binary") => "json",
-            None if path.ends_with(".env") => "dotenv",
+        // Unlike `Path::extension`, this finds one in `.env`.
+        let extension = path.rsplit_once('.').map_or("", |(_, extension)| extension);
+        let format = match format.unwrap_or(extension).to_ascii_lowercase().as_str() {
+            "yaml" | "yml" => "yaml",
+            "env" | "dotenv" => "dotenv",
+            "ini" => "ini",
+            // SOPS keeps a binary file as JSON with the one key `data`.
+            "json" | "binary" => "json",
             _ => {
                 return Err(Failure::new(format!(
                     "the format of {path} is unknown; set format to yaml, json, dotenv, ini or \
@@ -265,6 +265,11 @@ fn value_warning(format: &str, json: &str) -> Option<&'static str> {
     if format == "dotenv" && json.ends_with("\\r\"") {
         return Some(
             "ends with CR, because the file had CRLF; save it with LF, and encrypt it again",
+        );
+    }
+    if format == "dotenv" && json.replace(r"\\", "").contains(r"\n") {
+        return Some(
+            "has a line break, because SOPS reads \\n as one; to keep those two characters, use a YAML file",
         );
     }
     let has_syntax = json.starts_with("\"\\\"") || json.starts_with("\"'") || json.contains(" #");

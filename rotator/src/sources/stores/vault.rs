@@ -7,7 +7,7 @@ use base64::Engine;
 use base64::engine::general_purpose::URL_SAFE_NO_PAD;
 use hmac::{Hmac, KeyInit, Mac};
 use hyper::body::Bytes;
-use hyper::header::{HeaderMap, HeaderValue, RETRY_AFTER};
+use hyper::header::{HeaderMap, HeaderValue, LOCATION, RETRY_AFTER};
 use hyper::{Method, Request, Response, StatusCode, Uri};
 use keyhole_http::{HttpClient, Roots};
 use percent_encoding::{AsciiSet, NON_ALPHANUMERIC, utf8_percent_encode};
@@ -27,6 +27,9 @@ const PATH_ESCAPED: &AsciiSet =
     &NON_ALPHANUMERIC.remove(b'/').remove(b'-').remove(b'_').remove(b'.');
 /// The delay after a 429 without `Retry-After`.
 const DEFAULT_WAIT_SECS: u64 = 1;
+/// The pauses after a 412, with which a standby says that it does not know a fresh token yet.
+const STANDBY_DELAYS: [Duration; 3] =
+    [Duration::from_millis(100), Duration::from_secs(1), Duration::from_secs(3)];
 const TOKEN_HEADER: &str = "x-vault-token";
 
 enum Login {
@@ -333,7 +336,15 @@ impl Vault<'_> {
             utf8_percent_encode(path, PATH_ESCAPED),
             if is_list { "?list=true" } else { "" }
         );
-        let response = self.exchange(method, &uri, body).await?;
+        let mut response = self.exchange(method.clone(), &uri, body.clone()).await?;
+        // A new page would log in again, and its token would be as fresh, so this one has to wait.
+        for delay in STANDBY_DELAYS {
+            if response.status() != StatusCode::PRECONDITION_FAILED {
+                break;
+            }
+            tokio::time::sleep(delay).await;
+            response = self.exchange(method.clone(), &uri, body.clone()).await?;
+        }
         match response.status() {
             StatusCode::TOO_MANY_REQUESTS => {
                 let seconds = response
@@ -342,7 +353,22 @@ impl Vault<'_> {
                     .and_then(|value| value.to_str().ok()?.parse().ok());
                 Err(Stop::Throttled(seconds.unwrap_or(DEFAULT_WAIT_SECS)))
             }
-            status if status.is_server_error() || status.is_redirection() => {
+            StatusCode::PRECONDITION_FAILED => Err(Failure::new(format!(
+                "the standby at {} has not caught up with the active Vault server; try again, or set \
+                 address to the active one",
+                self.address
+            ))
+            .into()),
+            status if status.is_redirection() => {
+                let target = redirection_target(&response).unwrap_or("another server".to_owned());
+                Err(Failure::new(format!(
+                    "{} redirects to {target}, and the login is sent only to the setting address; \
+                     change that, if you trust the other server",
+                    self.address
+                ))
+                .into())
+            }
+            status if status.is_server_error() => {
                 Err(response_error("query Vault", &response).into())
             }
             _ => Ok(response),
@@ -512,6 +538,13 @@ fn remaining_children(page: &PageBuilder<'_>, directory: &str, listing: Dir) -> 
     });
     names.sort_by(|first, second| second.cmp(first));
     names
+}
+
+/// The scheme, host and port of a redirection. The rest of its URL might hold a credential.
+fn redirection_target(response: &Response<Bytes>) -> Option<String> {
+    let uri = Uri::try_from(response.headers().get(LOCATION)?.as_bytes()).ok()?;
+    let port = uri.port().map(|port| format!(":{port}")).unwrap_or_default();
+    Some(format!("{}://{}{port}", uri.scheme_str()?, uri.host()?))
 }
 
 /// Converts an error response, without quoting it.

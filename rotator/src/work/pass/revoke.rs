@@ -285,7 +285,9 @@ impl<M: Managers, S: Sources> SecretWorker<M, S> {
             text += &format!("; {} sessions were closed", revoked.closed);
         }
         let unprotected = self.unprotected.iter().map(|text| format!("{MAY_STILL_ACCEPT}: {text}"));
-        for warning in revoked.warnings.into_iter().chain(unprotected) {
+        for warning in
+            revoked.warnings.into_iter().chain(unprotected).chain(self.create_warnings.clone())
+        {
             text += &format!("; {warning}");
             warnings.push(warning);
         }
@@ -386,6 +388,7 @@ impl<M: Managers, S: Sources> SecretWorker<M, S> {
             id: id.to_owned(),
             run,
             now: urgency == Urgency::Immediate,
+            check: false,
             settings: self.section.settings.clone(),
         };
         Ok(self.call_source(&request).await?)

@@ -2,7 +2,7 @@
 //! three managers, 10,000 nodes, 4,000 tasks, and 10,000 new values at once. As in the tests, the
 //! daemons, mounts and disks are real.
 //!
-//! Usage: `bench [a|b|c|d|e|f|g|h|i|j|l|v]… [--json FILE] [--gate]`. The script `scripts/bench` builds this
+//! Usage: `bench [a|b|c|d|e|f|g|h|i|j|l|m|v]… [--json FILE] [--gate]`. The script `scripts/bench` builds this
 //! program and the `keyhole` that it measures.
 //!
 //! Invariants: every aim is written in this program and nowhere else. If the benchmark compares two
@@ -13,6 +13,7 @@ mod bare;
 mod breach;
 mod busy;
 mod cluster;
+mod commands;
 mod create;
 mod crowd;
 mod cycle;
@@ -34,7 +35,7 @@ use std::process::ExitCode;
 
 use figure::Report;
 
-const USAGE: &str = "usage: bench [a|b|c|d|e|f|g|h|i|j|l|v]… [--json FILE] [--gate]
+const USAGE: &str = "usage: bench [a|b|c|d|e|f|g|h|i|j|l|m|v]… [--json FILE] [--gate]
   a  open+fstat+read+close through the mount, against tmpfs
   b  from exec of `keyhole secret rotate` to the new bytes in a running task
   c  creates per second, against the disk's fdatasync and Docker Swarm
@@ -46,6 +47,7 @@ const USAGE: &str = "usage: bench [a|b|c|d|e|f|g|h|i|j|l|v]… [--json FILE] [--
   i  rotations with one template and with 1,000
   j  answers from an audit with a million lines, and with ten million
   l  reads while applications keep all processors busy
+  m  processor time of everyday commands, in a usual cluster and in a large one
   v  deliveries, memory, writes and a lost leader, against Vault with its agent
   --json FILE  also writes the figures there
   --gate       exit 1 when a gated aim is missed";
@@ -82,14 +84,14 @@ fn parse_args(args: &[&str]) -> Option<Options> {
         match *arg {
             "--gate" => options.gate = true,
             "--json" => options.json = Some(args.next()?.into()),
-            "a" | "b" | "c" | "d" | "e" | "f" | "g" | "h" | "i" | "j" | "l" | "v" => {
+            "a" | "b" | "c" | "d" | "e" | "f" | "g" | "h" | "i" | "j" | "l" | "m" | "v" => {
                 options.parts.extend(arg.chars())
             }
             _ => return None,
         }
     }
     if options.parts.is_empty() {
-        options.parts = ('a'..='j').chain(['l', 'v']).collect();
+        options.parts = ('a'..='j').chain(['l', 'm', 'v']).collect();
     }
     Some(options)
 }
@@ -109,6 +111,7 @@ fn measure(options: &Options) -> ExitCode {
             'h' => breach::measure(),
             'i' => templates::measure(),
             'l' => busy::measure(),
+            'm' => commands::measure(),
             'v' => vault::measure(),
             _ => audit::measure(),
         });
@@ -130,7 +133,8 @@ mod tests {
 
     #[test]
     fn parts_and_options_come_in_any_order_and_none_means_all() {
-        let all = Options { parts: ('a'..='j').chain(['l', 'v']).collect(), ..Options::default() };
+        let all =
+            Options { parts: ('a'..='j').chain(['l', 'm', 'v']).collect(), ..Options::default() };
         assert_eq!(parse_args(&[]), Some(all));
         let some = Options { parts: vec!['c', 'a'], json: Some("x".into()), gate: true };
         assert_eq!(parse_args(&["c", "--json", "x", "--gate", "a"]), Some(some));

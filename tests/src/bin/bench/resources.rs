@@ -2,12 +2,13 @@
 
 use std::fs;
 use std::os::unix::fs::MetadataExt;
-use std::time::Instant;
+use std::time::{Duration, Instant};
 
 use keyhole_tests::Node;
-
-/// The kernel counts processor time in units of 10 ms.
-const TICK_MILLIS: f64 = 10.0;
+use nix::sys::resource::{UsageWho, getrusage};
+use nix::sys::time::TimeValLike;
+use nix::time::{ClockId, clock_getcpuclockid};
+use nix::unistd::Pid;
 
 pub(crate) fn timed(work: impl FnOnce()) -> f64 {
     let start = Instant::now();
@@ -17,10 +18,14 @@ pub(crate) fn timed(work: impl FnOnce()) -> f64 {
 
 /// The processor time of a process, in milliseconds.
 pub(crate) fn cpu_time(pid: i32) -> f64 {
-    let stat = std::fs::read_to_string(format!("/proc/{pid}/stat")).expect("it lives");
-    let after_name = stat.rsplit_once(')').expect("the kernel's format").1;
-    let times = after_name.split_whitespace().skip(11).take(2);
-    times.map(|ticks| ticks.parse::<f64>().expect("a number") * TICK_MILLIS).sum()
+    let time = clock_getcpuclockid(Pid::from_raw(pid)).and_then(ClockId::now).expect("it lives");
+    Duration::from(time).as_secs_f64() * 1e3
+}
+
+/// The processor time of the commands that this process has waited for, in milliseconds.
+pub(crate) fn cpu_time_of_commands() -> f64 {
+    let usage = getrusage(UsageWho::RUSAGE_CHILDREN).expect("the kernel says it");
+    (usage.user_time() + usage.system_time()).num_microseconds() as f64 / 1e3
 }
 
 /// The memory of one process, in MiB.

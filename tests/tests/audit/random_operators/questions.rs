@@ -194,9 +194,10 @@ impl Viewer<'_> {
     /// A grant is unused for a viewer exactly if it is unused for root and in the scope.
     fn check_unused(&self) {
         let format = "{{.Service}}|{{.Secret}}";
-        let rows: BTreeSet<_> = self.query("audit unused", format).into_iter().collect();
+        let rows: BTreeSet<_> = self.query("audit unused --since 0s", format).into_iter().collect();
         let root = Viewer { run: self.run, person: None, secrets: "", services: "" };
-        let mut all: BTreeSet<_> = root.query("audit unused", format).into_iter().collect();
+        let mut all: BTreeSet<_> =
+            root.query("audit unused --since 0s", format).into_iter().collect();
         let source = |name: &str| name.split('.').next().unwrap().to_owned();
         all.retain(|row| self.sees_service(&row[0]) && self.sees_secret(&source(&row[1])));
         self.assert(rows == all, || format!("unused: {rows:?}, but root sees {all:?}"));

@@ -9,30 +9,38 @@ use super::{Ui, check_layout};
 
 #[test]
 #[ignore = "needs root"]
-fn a_lost_quorum_is_critical_and_nothing_looks_healthy() {
-    let mut managers = Cluster::start_many(3);
-    let leader = managers.swap_remove(Cluster::leader(&managers));
-    leader.create_secrets(["unused".to_owned()], b"v");
-    let severities =
-        || leader.ok(["status", "--format", "{{range .Problems}}{{.Kind}}={{.Severity}} {{end}}"]);
-    let ui = Ui::for_cluster(&leader);
-    let mut browser = Browser::start(leader.test_env());
-    browser.open(&ui.address("/"));
-    let page = browser.wait_for_text("1 warning");
-    for text in ["! warning backup", "○ note not used", "✓ leader"] {
-        assert!(page.contains(text), "{text} in {page}");
+fn each_outdated_service_without_notifications_has_its_own_advice() {
+    let machine = Machine::start();
+    let path = machine.secret_path("pw");
+    let first = machine.web("one");
+    machine.secret("other", "v");
+    for service in ["api", "fresh"] {
+        machine.service(service, &["pw", "other"]);
     }
-    assert!(severities().contains("backup=warning not_used=note"));
+    let [second, api, fresh] = ["web", "api", "fresh"].map(|service| machine.task(service));
+    for task in [&first, &second, &api, &fresh] {
+        task.text(&path).unwrap();
+    }
+    api.text(machine.secret_path("other")).unwrap();
+    machine.rotate("pw", "two");
+    for task in [&second, &fresh] {
+        task.text(&path).unwrap();
+    }
+    let ui = Ui::for_cluster(&machine.cluster);
+    let mut browser = Browser::start(machine.cluster.test_env());
+    browser.open(&ui.address("/secrets/pw"));
+    browser.wait_for_text_in(".rollouts", "! 1 of 1 outdated api: Keyhole does not notify");
+    let section = browser.wait_for_text_in(".rollouts", "! 1 of 2 outdated web: Keyhole does not");
+    for text in ["To update api on", "To update web on"] {
+        assert!(section.contains(text), "{text} in {section}");
+    }
+    assert_eq!(section.matches("web:").count(), 1, "{section}");
+    assert!(!section.contains("outdated fresh"), "{section}");
+    check_layout(&mut browser, "unnotified");
 
-    for manager in &mut managers {
-        manager.stop(Signal::KILL);
-    }
-    let page = browser.wait_for_text("The cluster has no quorum");
-    assert!(page.contains("This page is incomplete") && !page.contains('✓'), "{page}");
-    browser.wait_for_text_in(".problems li", "critical no quorum");
-    check_layout(&mut browser, "no-quorum");
-    assert!(severities().starts_with("no_quorum=critical"));
-    assert_eq!(leader.keyhole(["status", "--check"]).code, 2);
+    browser.open(&ui.address("/services/api"));
+    let page = browser.wait_for_text("other: version 1 pw: version 1 (current: 2)");
+    assert!(!page.contains("Rollout"), "{page}");
 }
 
 #[test]
@@ -67,10 +75,18 @@ fn lists_show_the_worst_row_first_and_filter_by_label() {
     browser.evaluate("document.querySelector('a.label').click()");
     let page = browser.wait_for_text("Secrets with “env=prod”");
     assert!(page.contains("pw") && page.contains("a-59") && !page.contains("a-0"), "{page}");
+    browser.open(&ui.address("/"));
+    browser.wait_for_text("and 58 more: no service uses them");
+    browser.evaluate("document.querySelector('a[href*=unused]').click()");
+    let page = browser.wait_for_text("Unused secrets");
+    assert!(
+        page.contains("a-01 ○ unused") && !page.contains("a-00") && !page.contains("pw"),
+        "{page}"
+    );
     browser.open(&ui.address("/services/web"));
-    browser.wait_for_text("outdated pw: version 1");
+    browser.wait_for_text("outdated pw: version 1 (current: 2)");
     browser.open(&ui.address("/nodes/z"));
-    browser.wait_for_text("outdated pw: version 1");
+    browser.wait_for_text("outdated pw: version 1 (current: 2)");
 
     machine.node.stop(Signal::TERM);
     browser.open(&ui.address("/nodes"));

@@ -18,6 +18,9 @@ pub(super) const NODE: &str = "keyhole-node";
 /// How long a service may take to start.
 const START_TIMEOUT: Duration = Duration::from_secs(60);
 
+/// Version 247 has `LoadCredential=`, but cannot combine it with the sandbox of the rotator's unit.
+const OLDEST_SYSTEMD: u32 = 248;
+
 /// Whether systemd runs on this machine, and has the units of Keyhole.
 pub(super) fn has_units() -> bool {
     let is_installed = |unit| systemctl(&["cat", unit]).is_ok();
@@ -56,6 +59,28 @@ pub(super) fn enable(unit: &str) -> Result<(), Failure> {
     let error = log.lines().rev().find_map(|line| line.strip_prefix("keyhole: "));
     let reason = error.map_or_else(|| failure.to_string(), str::to_owned);
     Err(Failure::new(format!("{unit} failed to start: {reason}")))
+}
+
+/// The node works with any systemd, so this is no reason to stop.
+pub(super) fn warn_of_old_systemd(console: &mut Console) {
+    let version = systemctl(&["show", "--value", "--property", "Version"]).unwrap_or_default();
+    if let Some(warning) = old_systemd_warning(&version) {
+        console.warn(&warning);
+    }
+}
+
+/// `version` is a text such as `247.3-7` or `v239-78.el8`.
+fn old_systemd_warning(version: &str) -> Option<String> {
+    let mut numbers = version.trim_prefix('v').split(|letter: char| !letter.is_ascii_digit());
+    let major: u32 = numbers.next()?.parse().ok().filter(|major| *major < OLDEST_SYSTEMD)?;
+    let consequence = if major == 247 {
+        "the rotator's unit cannot start here"
+    } else {
+        "LoadCredential= gives a unit no secrets here, not even the rotator's; start programs with 'keyhole run'"
+    };
+    Some(format!(
+        "this machine has systemd {major}, and Keyhole needs {OLDEST_SYSTEMD}: {consequence}"
+    ))
 }
 
 /// Lets programs with an AppArmor profile read their secrets. The package's script says what it does.
@@ -120,4 +145,18 @@ pub(super) async fn wait_for_node(console: &mut Console, socket: &Path) -> Resul
 
 fn with_journal_hint(unit: &str, failure: &Failure) -> Failure {
     Failure::new(format!("{failure}; for details, run 'journalctl -u {unit}'"))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn only_a_systemd_below_the_stated_version_gets_a_warning() {
+        assert!(old_systemd_warning("247.3-7+deb11u7\n").unwrap().contains("rotator's unit"));
+        assert!(old_systemd_warning("v239-78.el8\n").unwrap().contains("LoadCredential="));
+        for version in ["249.11-0ubuntu3.12\n", "252 (252-32.el9)\n", ""] {
+            assert_eq!(old_systemd_warning(version), None);
+        }
+    }
 }

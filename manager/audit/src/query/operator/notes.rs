@@ -71,7 +71,7 @@ impl OperatorHistory {
         if held_rights.is_empty() {
             parse_uid(name)?;
             return Some(format!(
-                "{name} is a local user on a manager, and so could access every secret"
+                "{name} is a local user, and on a manager could access every secret"
             ));
         }
         let parsed: Vec<(Role, Scope)> = held_rights.iter().filter_map(Rights::parse).collect();

@@ -43,7 +43,7 @@ fn stuck_new_pod<'a>(
     replicas: &'a Replicas,
     step: &Step,
 ) -> Option<&'a ReplicaFacts> {
-    if poll.rollout.change.is_canary || !poll.observed.is_rolling(step) {
+    if poll.rollout.change.is_preview() || !poll.observed.is_rolling(step) {
         return None;
     }
     let siblings = replicas.all.iter().filter(|pod| pod.id.owner == step.replica.owner);

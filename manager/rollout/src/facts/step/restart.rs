@@ -52,9 +52,12 @@ fn awaited_stop(Poll { observed, .. }: Poll<'_>, step: &Step) -> Finding {
     finding(&step.replica, FindingKind::Stopping, detail)
 }
 
-/// Whether somebody has stopped a unit or container after it had started with the change.
-fn is_successor_stopped(poll: Poll<'_>, step: &Step) -> bool {
-    poll.observed.later_exit(&step.replica).is_some_and(|exit| {
-        exit.status == ExitStatus::Stopped && !exit.receipt.began_before(&poll.rollout.change)
+/// Whether somebody has stopped the unit or container that the order had started.
+fn is_successor_stopped(Poll { rollout, observed, .. }: Poll<'_>, step: &Step) -> bool {
+    // Without the original's exit, the last one in the slot may be from before the order.
+    let has_original_exited = observed.exits.iter().any(|exit| step.replica.is_same_run(&exit.id));
+    observed.later_exit(&step.replica).is_some_and(|exit| {
+        exit.status == ExitStatus::Stopped
+            && (has_original_exited || !exit.receipt.began_before(&rollout.change))
     })
 }

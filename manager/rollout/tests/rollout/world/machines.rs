@@ -4,13 +4,12 @@ use std::time::Duration;
 
 use keyhole_domain::{NodeId, Pod, Revision, TaskId, Timestamp, ValueKey, Version};
 use keyhole_rollout::{
-    Exit, ExitStatus, Health, Observation, Owner, Receipt, Replica, WorkerFailures,
+    Exit, ExitStatus, FailedRestart, Health, Observation, Owner, Receipt, Replica, WorkerFailures,
 };
-use keyhole_state::{Command, OwnerRef, Platform, ReplicaRef};
+use keyhole_state::{Command, OwnerRef, Platform, ReplicaRef, Step};
 
 use super::{SECOND, Value, Versions, World, secret, secret_id, service};
 
-const START_SECONDS: u64 = 2;
 /// After this long, Docker and Kubernetes call a replica unhealthy that has never passed its check.
 const START_PERIOD_SECONDS: u64 = 20;
 
@@ -28,6 +27,7 @@ pub(crate) struct App {
     /// When it last got a value with which it can become healthy.
     cured_at: Timestamp,
     pub(crate) is_running: bool,
+    is_stopped: bool,
     pub(crate) is_offline: bool,
     has_power: bool,
     /// Since when its platform has not answered.
@@ -76,6 +76,7 @@ impl World {
             started_at: self.now,
             cured_at: self.now,
             is_running: false,
+            is_stopped: false,
             is_offline: false,
             has_power: false,
             unknown_since: None,
@@ -199,6 +200,7 @@ impl World {
         app.receipt = Receipt { first: revision, revision, at: self.now };
         app.started_at = self.now;
         app.is_running = true;
+        app.is_stopped = false;
         app.has_power = true;
         app.unknown_since = None;
     }
@@ -239,6 +241,31 @@ impl World {
     fn end_task(&mut self, number: usize) {
         let ReplicaRef { task: id, node, .. } = self.apps[number].id;
         self.send(number, Command::EndTask { id, node, reason: String::new() });
+    }
+
+    /// Somebody stops a unit or container, so its restart policy does nothing.
+    pub(crate) fn stop_by_hand(&mut self, number: usize) {
+        self.stop(number, ExitStatus::Stopped);
+        self.apps[number].is_stopped = true;
+    }
+
+    /// A job of the service starts beside a replica. Returns the version that it gets.
+    pub(crate) fn run_job(&mut self, number: usize) -> Version {
+        self.started_runs += 1;
+        let id = TaskId::from_entropy(self.started_runs.to_be_bytes());
+        let node = self.apps[number].id.node;
+        self.run(Command::ClaimTask {
+            id,
+            service: service(),
+            node,
+            cgroup: String::new(),
+            pod: None,
+            is_running: false,
+            succeeds: None,
+        });
+        let task = self.state.assigned_task(self.state.running_task(&id).unwrap()).unwrap();
+        self.run(Command::EndTask { id, node, reason: String::new() });
+        task.grants[0].value.version
     }
 
     /// The node records no exit.
@@ -311,7 +338,7 @@ impl World {
     pub(crate) fn serves(&self, app: &App) -> bool {
         app.is_running
             && ![Value::NeverHealthy, Value::WorkersFail].contains(&self.effect(app.versions))
-            && self.now.0 >= app.started_at.0 + START_SECONDS * SECOND
+            && self.now.0 >= app.started_at.0 + self.start_seconds * SECOND
     }
 
     /// The version of the first secret in each replica that serves.
@@ -367,7 +394,7 @@ impl World {
         let has_failing_workers = self.effect(app.versions) == Value::WorkersFail;
         let age = self.now.since(app.read_at).as_secs();
         let (health, since) = if self.serves(app) || has_failing_workers {
-            let ready_at = Timestamp(app.started_at.0 + START_SECONDS * SECOND);
+            let ready_at = Timestamp(app.started_at.0 + self.start_seconds * SECOND);
             (Health::Healthy, ready_at.max(app.cured_at))
         } else if !app.is_running {
             (Health::Unhealthy, self.now)
@@ -437,23 +464,29 @@ impl World {
 
     /// The run and the change of the order that a node has yet to carry out.
     fn new_order(&self, app: &App) -> Option<(String, u64)> {
-        let rollout = self.rollout().filter(|rollout| rollout.progress.pause.is_none())?;
-        let target = rollout.ordered_runs().find(|target| {
-            target.is_same_run(&app.id) || !app.is_running && target.is_same_slot(&app.id)
-        })?;
+        let rollout = self.rollout()?;
+        let Step { replica: target, repeats, .. } =
+            rollout.ordered_steps().find(|Step { replica: target, .. }| {
+                target.is_same_run(&app.id) || !app.is_running && target.is_same_slot(&app.id)
+            })?;
         let order = (target.run.clone(), rollout.change.revision.index);
         let is_broken = self.reloads() && !app.is_running && rollout.broken_by(target).is_some();
         let done = self.orders.iter().filter(|done| **done == order).count();
-        (done == 0 || (done == 1 && is_broken && target.run == app.id.run)).then_some(order)
+        let is_new = done == 0 || (done == 1 && is_broken && target.run == app.id.run);
+        let is_repeat = *repeats > 0 && done <= *repeats as usize && !app.is_running;
+        (is_repeat || (is_new && rollout.progress.pause.is_none())).then_some(order)
     }
 
     fn carry_out(&mut self, number: usize, order: (String, u64)) {
         let mut steps = self.rollout().unwrap().progress.steps.iter();
         let is_eviction = steps.any(|step| step.replica.run == order.0 && step.is_eviction());
-        self.orders.push(order);
+        self.orders.push(order.clone());
         let app = &self.apps[number];
         if is_eviction {
             self.restart(number);
+        } else if app.is_stopped && app.id.run == order.0 {
+            let ReplicaRef { task, run, .. } = app.id.clone();
+            self.failed_restarts.push(FailedRestart { task, run, reason: None });
         } else if !app.is_running {
             self.start_again(number);
         } else if self.reloads() {
@@ -489,7 +522,7 @@ impl World {
             }
         }
         let app = &self.apps[number];
-        if !app.is_running && app.has_power && self.has_restart_policy {
+        if !app.is_running && app.has_power && !app.is_stopped && self.has_restart_policy {
             self.start_again(number);
         } else if let Value::ExitsAfter(seconds) = self.effect(app.versions)
             && self.now.0 >= app.read_at.0 + seconds * SECOND

@@ -313,6 +313,12 @@ impl<'a> NewVersions<'a> {
                  for a new credential, run 'keyhole secret rotate {name}'"
             ));
         }
+        if options.is_generated && !is_rotated && before.has_structure() {
+            mistakes.push(format!(
+                "{name} is no password, but has a format such as that of a key file, a URL or JSON, \
+                 which a random value does not have; leave it out, and rotate it with a file"
+            ));
+        }
         if !is_blank && value.adds_newline_to(&before) {
             let how = if options.writer == Writer::Project {
                 " from its file"

@@ -8,6 +8,7 @@ mod operators;
 mod removals;
 mod rollout;
 mod services;
+mod templates;
 
 use super::*;
 use crate::codec::{decode_row, encode_row};
@@ -346,7 +347,7 @@ fn history() -> Vec<Command> {
     commands.extend(rotation_with_warning(secret, run));
     commands.extend(pod_on_its_machine());
     let index = commands.len() as u64;
-    commands.extend(templates(index));
+    commands.extend(templates::commands(index));
     let availability = Some(Availability::Pause);
     let id = TaskId::from_entropy([22; 16]);
     commands.extend([
@@ -382,7 +383,7 @@ fn history() -> Vec<Command> {
             ends_at: None,
         })),
     ]);
-    commands.extend(external_store(commands.len() as u64));
+    commands.extend(templates::external_store(commands.len() as u64));
     commands.extend(canary_rotation());
     commands.push(Command::RaiseLevel { level: 3, members: [3].into() });
     commands.extend(revocation());
@@ -397,120 +398,10 @@ fn history() -> Vec<Command> {
     commands.extend(services::window());
     commands.push(Command::RaiseLevel { level: 5, members: [3].into() });
     commands.push(rollout::step_states());
-    commands.extend(fallback::commands(commands.len() as u64));
+    commands.extend(fallback::commands(commands.len() as u64, 2));
     commands.extend(fleet::commands());
     commands.push(operators::update());
     commands
-}
-
-/// `index` is that of the command before these.
-fn templates(index: u64) -> Vec<Command> {
-    let [first, second, result, field] = [18, 19, 20, 21].map(|n| SecretId::from_entropy([n; 16]));
-    let value = || SealedValue { epoch: 2, ..value(9) };
-    let item =
-        |id, number| RotateItem { id, version: Version::new(number).unwrap(), value: value() };
-    let create = |id, name: &str| Command::CreateSecret {
-        id,
-        name: name.parse().unwrap(),
-        labels: Labels::default(),
-        value: value(),
-    };
-    let write = |name: &str, expected, secret, field: Option<&str>, result| {
-        Command::WriteTemplate(Box::new(keyhole_state::NewTemplate {
-            name: name.parse().unwrap(),
-            labels: Labels::new([("a".into(), "b".into())].into()).unwrap(),
-            expected,
-            text: value(),
-            inputs: vec![keyhole_domain::ValueKey { secret, version: Version::FIRST }],
-            field: field.map(str::to_owned),
-            result,
-        }))
-    };
-    let source = |step| Command::RotateAtSource { id: second, step };
-    let run = Revision { incarnation: 3, index: index + 8 };
-    let version = Version::new(3).unwrap();
-    vec![
-        create(first, "first"),
-        create(second, "second"),
-        write("result", 0, first, None, item(result, 1)),
-        write("result", index + 3, second, None, item(result, 2)),
-        write("first.field.a", 0, first, Some("a"), item(field, 1)),
-        Command::RotateSecrets {
-            items: vec![item(second, 2)],
-            results: vec![RenderedResult::Changed(item(result, 3))],
-            mismatches: Vec::new(),
-        },
-        Command::RollbackSecret {
-            id: second,
-            to: Some(Version::FIRST),
-            results: vec![RenderedResult::Changed(item(result, 4))],
-        },
-        source(SourceStep::Begin { name: "second".parse().unwrap() }),
-        source(SourceStep::Deliver {
-            run,
-            credential: "a".into(),
-            version,
-            value: value(),
-            results: vec![RenderedResult::Changed(item(result, 5))],
-            mismatches: Vec::new(),
-        }),
-    ]
-}
-
-/// `index` is that of the command before these.
-fn external_store(index: u64) -> Vec<Command> {
-    let [user, password, result] = [30, 31, 32].map(|n| SecretId::from_entropy([n; 16]));
-    let value = || SealedValue { epoch: 2, ..value(9) };
-    let next = |id| RotateItem { id, version: Version::FIRST.next(), value: value() };
-    let first = |secret| keyhole_domain::ValueKey { secret, version: Version::FIRST };
-    let field = |id, name: &str| keyhole_state::NewField {
-        id,
-        name: name.parse().unwrap(),
-        value: value(),
-    };
-    let item = keyhole_state::StoreItem {
-        section: "shop.*".parse().unwrap(),
-        store: "vault a".into(),
-        address: None,
-        name: "db".into(),
-        stamp: "1".into(),
-    };
-    let new = vec![field(user, "shop.db.user"), field(password, "shop.db.password")];
-    let sync =
-        keyhole_state::ItemSync { item, seen: 0, adopt: true, new, changed: vec![], same: vec![] };
-    let service = |expected, spec| {
-        let id = ServiceId::from_entropy([33; 16]);
-        let change =
-            keyhole_state::ServiceChange { id, name: "filed".parse().unwrap(), expected, spec };
-        Command::ApplyServices { changes: vec![change] }
-    };
-    let spec = ServiceRequest { pods: vec!["a/b".parse().unwrap()], ..ServiceRequest::default() };
-    vec![
-        Command::SyncItems { items: vec![sync.clone()], results: vec![], mismatches: vec![] },
-        Command::WriteTemplate(Box::new(keyhole_state::NewTemplate {
-            name: "url".parse().unwrap(),
-            labels: Labels::default(),
-            expected: 0,
-            text: value(),
-            inputs: vec![first(password)],
-            field: None,
-            result: RotateItem { version: Version::FIRST, ..next(result) },
-        })),
-        Command::SyncItems {
-            items: vec![keyhole_state::ItemSync {
-                seen: index + 1,
-                new: vec![],
-                changed: vec![next(password)],
-                same: vec![first(user)],
-                ..sync
-            }],
-            results: vec![RenderedResult::Changed(next(result))],
-            mismatches: vec![],
-        },
-        Command::ForgetOrigin { id: user },
-        service(0, Some(spec)),
-        service(index + 5, None),
-    ]
 }
 
 /// It needs the node and the template of `canary_rotation`.
@@ -748,8 +639,12 @@ fn by_root(envelope: Envelope) -> Envelope {
 
 #[test]
 fn every_command_and_every_row_round_trips() {
+    histories().into_iter().for_each(check_round_trips);
+}
+
+fn check_round_trips(history: Vec<Command>) {
     let mut state = State::default();
-    for (at, command) in history().into_iter().enumerate() {
+    for (at, command) in history.into_iter().enumerate() {
         let actor = actors()[at % 5].clone();
         let envelope = Envelope { at: Timestamp(at as u64), actor, via: at as u64, command };
         let bytes = encode_envelope(&envelope).encode_to_vec();
@@ -766,10 +661,15 @@ fn every_command_and_every_row_round_trips() {
 /// The bytes of each command of [`history`]. After each command come the rows that the state then
 /// has. Each record has the cluster level at which it was written, and the name of its message.
 fn encoded_records() -> Vec<(u32, &'static str, Vec<u8>)> {
+    histories().into_iter().flat_map(encode_history).collect()
+}
+
+/// Each begins with a new cluster.
+fn histories() -> [Vec<Command>; 3] {
     let mut newest = services::level_7();
     newest.extend(operators::fixed_end());
     newest.extend(removals::commands(newest.len() as u64));
-    [history(), newest].into_iter().flat_map(encode_history).collect()
+    [history(), newest, fallback::level_7()]
 }
 
 fn encode_history(commands: Vec<Command>) -> Vec<(u32, &'static str, Vec<u8>)> {

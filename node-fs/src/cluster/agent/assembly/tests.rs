@@ -34,6 +34,7 @@ fn task(n: u8, values: &[(ValueKey, u32)]) -> v1::AssignedTaskRecord {
         id: id as u64,
         value: Some(records::value_ref(*key)),
         size: *size,
+        is_written: false,
         name: "pw".to_owned(),
         target: format!("pw{id}"),
         uid: 0,

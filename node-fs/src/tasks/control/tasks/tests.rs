@@ -29,6 +29,7 @@ fn task(scratch: &Scratch, name: &str) -> Arc<Task> {
             None,
         ),
         since: Timestamp(1),
+        login_uid: None,
     })
 }
 

@@ -3,18 +3,53 @@
 use keyhole_domain::{FailureAction, Labels, SecretId, ServiceId, TaskId, ValueKey, Version};
 use keyhole_state::{
     Command, FallbackDecision, FallbackResult, FallbackUpdate, Finding, FindingKind, GrantRequest,
-    NewTemplate, RenderedResult, RolloutProgress, RotateItem, SealedValue, ServiceRequest,
+    NewNode, NewTemplate, RenderedResult, RolloutProgress, RolloutUpdate, RotateItem, SealedValue,
+    ServiceRequest, Step,
 };
 
 use super::rollout::replica;
 
-/// `index` is that of the command before these.
-pub(super) fn commands(index: u64) -> Vec<Command> {
+/// The same commands write further fields at level 7.
+pub(super) fn level_7() -> Vec<Command> {
+    let mut history = vec![
+        Command::Init(Box::new(keyhole_state::fixture::init_cluster())),
+        Command::RaiseLevel { level: 7, members: [1].into() },
+        Command::JoinNode(NewNode::new(replica().node, "delta".into())),
+    ];
+    history.extend(commands(history.len() as u64, 1));
+    for command in &mut history {
+        if let Command::UpdateFallback(update) = command {
+            update.good_start_millis = Some(9);
+            if update.decision == FallbackDecision::AttemptFailed {
+                update.decision = FallbackDecision::AttemptInterrupted;
+            }
+        }
+    }
+    let service = ServiceId::from_entropy([62; 16]);
+    history.push(Command::AbandonReplicas { id: service });
+    let step = Step {
+        replica: replica(),
+        state: None,
+        since: 1,
+        change: 2,
+        refusal: None,
+        first_read_millis: None,
+        repeats: 3,
+    };
+    let progress = Some(RolloutProgress { steps: vec![step], ..Default::default() });
+    let update = RolloutUpdate { service, expected: history.len() as u64, progress };
+    history.push(Command::UpdateRollouts { updates: vec![update] });
+    history.push(Command::RemoveService { id: service });
+    history
+}
+
+/// `index` is that of the command before these, and `epoch` that of the current value key.
+pub(super) fn commands(index: u64, epoch: u32) -> Vec<Command> {
     let [input, result] = [60, 61].map(|n| SecretId::from_entropy([n; 16]));
     let service = ServiceId::from_entropy([62; 16]);
     let node = replica().node;
     let version = |number| Version::new(number).unwrap();
-    let value = || SealedValue { epoch: 2, ..super::value(9) };
+    let value = || SealedValue { epoch, ..super::value(9) };
     let item = |id, number| RotateItem { id, version: version(number), value: value() };
     let inputs = vec![ValueKey { secret: input, version: Version::FIRST }];
     let mut spec = ServiceRequest {
@@ -54,6 +89,7 @@ pub(super) fn commands(index: u64) -> Vec<Command> {
                 detail: None,
                 follows_late_open: true,
             },
+            good_start_millis: None,
         }))
     };
     vec![

@@ -4,10 +4,10 @@ use keyhole_domain::{
     NodeId, Revision, SecretId, ServiceId, TaskId, Timestamp, UpdateConfig, ValueKey, Version,
 };
 use keyhole_state::{
-    ChangedSecret, Command, Finding, FindingKind, ItemSync, Mismatch, NewField, NewTemplate,
-    OwnerRef, Platform, RenderedResult, ReplicaRef, RolloutChange, RolloutProgress, RolloutUpdate,
-    RotateItem, SealedValue, ServiceFailure, ServiceRequest, SourceStep, Step, StepState,
-    StoreItem,
+    ChangeKind, ChangedSecret, Command, Finding, FindingKind, ItemSync, Mismatch, NewField,
+    NewTemplate, OwnerRef, Platform, RenderedResult, ReplicaRef, RolloutChange, RolloutProgress,
+    RolloutUpdate, RotateItem, SealedValue, ServiceFailure, ServiceRequest, SourceStep, Step,
+    StepState, StoreItem,
 };
 
 /// It needs the service of `canary_rotation`. `index` is that of the command before these.
@@ -40,9 +40,7 @@ pub(super) fn commands(index: u64) -> Vec<Command> {
         revision: Revision { incarnation: 3, index },
         at: Timestamp(1),
         secrets: vec![ChangedSecret { id: user, previous: Some(Version::FIRST) }],
-        is_urgent: true,
-        is_canary: true,
-        is_fallback: false,
+        kind: ChangeKind::UrgentValue,
     };
     let progress = Some(RolloutProgress {
         steps: vec![Step {
@@ -52,6 +50,7 @@ pub(super) fn commands(index: u64) -> Vec<Command> {
             change: 3,
             refusal: Some("no".into()),
             first_read_millis: None,
+            repeats: 0,
         }],
         pause: Some(finding.clone()),
         failure: Some(ServiceFailure { change, finding, lost: vec![replica], since: 4 }),
@@ -167,6 +166,7 @@ pub(super) fn first_run() -> Vec<Command> {
         change: 3,
         refusal: None,
         first_read_millis: Some(4),
+        repeats: 0,
     };
     let progress = Some(RolloutProgress {
         steps: vec![step],
@@ -198,6 +198,7 @@ pub(super) fn step_states() -> Command {
         change: 3,
         refusal: None,
         first_read_millis: None,
+        repeats: 0,
     });
     let progress = Some(RolloutProgress { steps: steps.into(), ..Default::default() });
     let service = ServiceId::from_entropy([36; 16]);
