@@ -7,14 +7,15 @@ use std::error::Error;
 
 use keyhole_domain::SecretName;
 use keyhole_proto::v1::rotate_at_source_request::{Begin, Step};
+use tokio::time::sleep;
 
 use crate::config::Section;
 use crate::contract::{
     AdoptRequest, EndRequest, ListRequest, MakeRequest, RunNumber, TestRequest, UsedRequest,
 };
 use crate::rules;
-use crate::work::copies::require_precedence;
-use crate::work::{Managers, Sources};
+use crate::work::copies::{CopyError, require_precedence};
+use crate::work::{Managers, REPORT_INTERVAL, Sources};
 
 /// The result of a successful check.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -44,7 +45,15 @@ pub async fn check(
     if let Some(conflict) = &section.conflict {
         return Err(conflict.as_str().into());
     }
-    require_precedence(managers, sources, name, section).await?;
+    match require_precedence(managers, sources, name, section).await {
+        // A manager that has just restarted knows no rotator before its next heartbeat, and the
+        // session of a stopped rotator lingers for a moment. Neither is a reason to shut a copy down.
+        Err(CopyError::Found) => {
+            sleep(2 * REPORT_INTERVAL).await;
+            require_precedence(managers, sources, name, section).await?;
+        }
+        result => result?,
+    }
     let settings = || section.settings.clone();
     let warnings = if sources.compare_interval(section).is_some() {
         compare_with_source(managers, sources, name, section, adopt).await?

@@ -23,6 +23,8 @@ use crate::config::Section;
 
 /// How often the managers are polled.
 const POLL_INTERVAL: Duration = Duration::from_secs(1);
+/// The time between two heartbeats to the managers.
+pub const REPORT_INTERVAL: Duration = Duration::from_secs(5);
 
 /// Rotates these secrets until the future is dropped.
 pub async fn run<M: Managers, S: Sources>(

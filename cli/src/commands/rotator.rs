@@ -28,7 +28,7 @@ use keyhole_rotator::check::{LoginTest, check};
 use keyhole_rotator::config::{self, Section};
 use keyhole_rotator::source::SourcePaths;
 use keyhole_rotator::sources;
-use keyhole_rotator::work::{self, Managers};
+use keyhole_rotator::work::{self, Managers, REPORT_INTERVAL};
 use keyhole_terminal::console::Console;
 use keyhole_terminal::failure::Failure;
 use keyhole_terminal::render::listing::ListOptions;
@@ -38,7 +38,7 @@ use tokio::time::{Instant, sleep_until};
 
 use crate::commands::manager::sandbox::is_unsandboxed;
 use crate::options::logs::LogOptions;
-use cluster::{REPORT_INTERVAL, RotatorClient};
+use cluster::RotatorClient;
 
 /// The commands below `keyhole rotator`.
 #[derive(Debug, Subcommand)]

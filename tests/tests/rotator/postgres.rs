@@ -590,7 +590,9 @@ fn a_booted_copy_changes_nothing_while_the_rotator_of_its_original_lives() {
         assert_eq!(shop.as_admin(DUMP_ROLES), roles);
     }
 
-    // The older rotator of the same cluster holds nobody up.
+    // The older rotator of the same cluster holds nobody up, even if the manager has just forgotten it.
+    shop.machine.cluster.stop(Signal::TERM);
+    shop.machine.cluster.resume();
     shop.machine.cluster.ok(["rotator", "check", "--file", &file]);
     drop(oldest);
     let _survivor = start(&before);

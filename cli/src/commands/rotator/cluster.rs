@@ -24,8 +24,6 @@ use super::RotatorFiles;
 const MAX_RENEWAL_INTERVAL: Duration = Duration::from_secs(6 * 60 * 60);
 /// A pod logs in again well before its certificate expires.
 const LOGIN_INTERVAL: Duration = Duration::from_secs(20 * 60);
-/// The time between two heartbeats.
-pub(super) const REPORT_INTERVAL: Duration = Duration::from_secs(5);
 const NODE_POLL_INTERVAL: Duration = Duration::from_secs(1);
 /// After this time, the rotator tries another manager.
 const RESPONSE_TIMEOUT: Duration = Duration::from_secs(20);

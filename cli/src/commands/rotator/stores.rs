@@ -10,14 +10,14 @@ use keyhole_rotator::source::SourcePaths;
 use keyhole_rotator::stores::run::{RunPurpose, StoreManagers, StoreRun};
 use keyhole_rotator::stores::sync;
 use keyhole_rotator::stores::walk::NamedItem;
-use keyhole_rotator::work::ManagerError;
+use keyhole_rotator::work::{ManagerError, REPORT_INTERVAL};
 use keyhole_terminal::console::Console;
 use keyhole_terminal::failure::Failure;
 use keyhole_wire::seal::InputPurpose;
 use tokio::sync::watch;
 use tonic::{Code, Status};
 
-use super::cluster::{REPORT_INTERVAL, RotatorClient};
+use super::cluster::RotatorClient;
 use crate::commands::manager::sandbox::is_unsandboxed;
 
 async fn send(manager: &mut ManagerClient, step: Step) -> Result<v1::FollowStoreReply, Status> {
