@@ -5,7 +5,7 @@
 use std::time::Duration;
 
 use keyhole_domain::{FailureAction, Timestamp};
-use keyhole_state::{Rollout, State};
+use keyhole_state::{Rollout, Service, State};
 
 use super::attempt::SCHEDULE;
 use super::batch::Batch;
@@ -13,13 +13,20 @@ use crate::facts::{Facts, StepFacts};
 
 const MIN_DELAY: Duration = Duration::from_secs(10);
 
+/// Each try of an unproven value may cost a failed login, which an operator rules out with `pause`.
+fn forbids_repeats(service: &Service) -> bool {
+    service.spec.update.failure_action == Some(FailureAction::Pause) && !service.has_inherited_pause
+}
+
 /// How long after a failed reload to repeat it. The delay keeps growing, since a reload opens windows.
 pub fn reload_retry_delay(state: &State, rollout: &Rollout, now: Timestamp) -> Option<Duration> {
     rollout.progress.failure.as_ref()?;
     let age = now.since(rollout.change.at);
     if rollout.progress.is_proven {
         Some((age / 2).max(MIN_DELAY))
-    } else if state.tasks_of_service(rollout.service).running().count() == 1 {
+    } else if state.tasks_of_service(rollout.service).running().count() == 1
+        && !forbids_repeats(state.services().get(&rollout.service)?)
+    {
         // No other replica can show that the change works, so the tries are as few as a fallback's.
         // Each delay applies until the change is twice as old, by when it has been used once.
         SCHEDULE.into_iter().find(|delay| age < *delay * 2)
@@ -31,11 +38,11 @@ pub fn reload_retry_delay(state: &State, rollout: &Rollout, now: Timestamp) -> O
 /// How long it is until a step's start is repeated. `None` if it will not be.
 pub(crate) fn time_to_next_start(facts: &Facts<'_>, entry: &StepFacts) -> Option<Duration> {
     let Facts { state, service, rollout, .. } = facts;
-    // Each start may cost a failed login, which an operator rules out with `pause`.
-    let is_held_back = service.spec.update.failure_action == Some(FailureAction::Pause)
-        && !service.has_inherited_pause;
     // A canary is aborted, and a fallback has its attempts.
-    if is_held_back || rollout.change.is_preview() || state.active_fallback(service).is_some() {
+    if forbids_repeats(service)
+        || rollout.change.is_preview()
+        || state.active_fallback(service).is_some()
+    {
         return None;
     }
     let delay = SCHEDULE.get(entry.step.repeats as usize)?;

@@ -496,8 +496,11 @@ fn a_proof_takes_twice_as_long_as_the_failed_run_and_30_seconds_without_a_check(
 
 #[test]
 fn the_failed_reload_of_a_single_replica_is_repeated_on_the_schedule() {
-    for (stopped, expected) in [(2, &[15, 45, 120, 600, 3600][..]), (1, &[])] {
+    let pause = Some(FailureAction::Pause);
+    let schedule = &[15, 45, 120, 600, 3600][..];
+    for (stopped, action, expected) in [(2, None, schedule), (2, pause, &[]), (1, pause, &[])] {
         let mut world = World::new(Platform::Container, "reload");
+        world.update(|spec| spec.update.failure_action = action);
         (0..stopped).for_each(|replica| world.stop(replica, ExitStatus::Stopped));
         world.rotate(Value::NeverHealthy);
         let mut reloaded_at = world.now;
