@@ -1,7 +1,7 @@
 //! Builds the launcher as a static program, which `keyhole` embeds.
 //!
 //! Cargo cannot link one program of a build statically, or make it an input of another. So this
-//! calls rustc itself (ADR 27).
+//! calls rustc itself (docs/decisions.md#launcher).
 
 use std::env;
 use std::error::Error;

@@ -5,7 +5,7 @@
 pub const NEWEST_LEVEL: u32 = 7;
 
 /// The highest level of the previous release. Older managers are refused, and older nodes only get
-/// their files (ADR 32).
+/// their files (docs/decisions.md#upgrades).
 pub const PREVIOUS_LEVEL: u32 = 6;
 
 /// The first release that supports [`PREVIOUS_LEVEL`].

@@ -1,4 +1,5 @@
-//! The HTTP client for other systems: identity providers, Vault and Kubernetes (ADR 45).
+//! The HTTP client for other systems: identity providers, Vault and Kubernetes
+//! (docs/decisions.md#logins).
 //!
 //! Invariants: it follows no redirect, and each request is limited in size and time. A request that
 //! has a proxy never bypasses it. No error contains a part of a request, which may be a token.

@@ -88,7 +88,7 @@ const KNOWN_CALLER_INTERVAL: Duration = Duration::from_millis(100);
 /// The same as [`KNOWN_CALLER_INTERVAL`], but for all other callers. Anybody who can reach the port
 /// can cause such refusals, and must not fill the disk with them. With this limit, their lines take
 /// about 2 MB a day. The lines with the number of further refusals take more
-/// (docs/reference/audit-log.md).
+/// (docs/spec/audit-log.md).
 const UNAUTHENTICATED_INTERVAL: Duration = Duration::from_secs(10);
 /// The same as [`KNOWN_CALLER_INTERVAL`], for the lines about a node's audit log. A node reports
 /// once an hour, and when it starts or stops.

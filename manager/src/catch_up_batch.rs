@@ -1,5 +1,6 @@
-//! Lets the nodes that reconnect together share one catch-up with the leader (ADR 46). Otherwise each
-//! would cost a call to the leader, and during an election each would ask Raft ten times a second.
+//! Lets the nodes that reconnect together share one catch-up with the leader
+//! (docs/decisions.md#large-clusters). Otherwise each would cost a call to the leader, and during
+//! an election each would ask Raft ten times a second.
 //!
 //! Invariant: a request only ever shares a catch-up that begins after the request has arrived.
 

@@ -1,6 +1,6 @@
-//! Auto-unlock: a program unlocks this manager instead of an operator (ADR 20). The program *wraps*
-//! the unlock key, and the manager stores the result in `wrapped-key-N`, where N is the number of the
-//! store key request.
+//! Auto-unlock: a program unlocks this manager instead of an operator
+//! (docs/decisions.md#auto-unlock). The program *wraps* the unlock key, and the manager stores the
+//! result in `wrapped-key-N`, where N is the number of the store key request.
 //!
 //! Invariant: a wrapped key is written only after the program has unwrapped it successfully.
 

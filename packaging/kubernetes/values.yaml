@@ -28,9 +28,9 @@ resourceQuota: true
 #   topologySpreadConstraints                       labelSelector defaults to the component's pods
 
 manager:
-  # Before you lower this, see "Scale down the managers" in docs/reference/kubernetes.md.
+  # Before you lower this, see "Scale down the managers" in docs/operate/kubernetes.md.
   replicas: 3
-  # The surviving pod to recover a lost quorum from. Before you set it, read "Recover a lost quorum" in docs/troubleshoot/kubernetes.md.
+  # The surviving pod to recover a lost quorum from. Before you set it, read "Recover a lost quorum" in docs/operate/kubernetes.md.
   recoverFrom: ""
   # Let the managers roll a Deployment with one replica, so that a rotation causes no downtime.
   # An admission policy limits them to one annotation; see "Permissions for restarts" in docs/reference/threat-model.md.
@@ -49,7 +49,7 @@ manager:
   nodeSelector: {}
   tolerations: []
   priorityClassName: ""
-  # The auto-unlock program for a cluster with autolock, and the volume that contains it; see docs/reference/auto-unlock.md.
+  # The auto-unlock program for a cluster with autolock, and the volume that contains it; see docs/operate/keys.md.
   unlock:
     program: ""
     # A volume source, such as {hostPath: {path: /opt/unlock}}.
@@ -72,7 +72,7 @@ node:
   # Extra arguments for `keyhole node run`.
   extraArgs: []
 
-# A CronJob that writes encrypted backups; see "Nightly backups" in docs/production/kubernetes.md.
+# A CronJob that writes encrypted backups; see "Nightly backups" in docs/operate/kubernetes.md.
 backup:
   enabled: false
   schedule: "17 3 * * *"
@@ -85,7 +85,7 @@ backup:
   resources:
     requests: {cpu: 10m, memory: 32Mi}
 
-# A rotator that syncs secrets from Vault; see "Sync from Vault" in docs/reference/kubernetes.md.
+# A rotator that syncs secrets from Vault; see "Sync from Vault" in docs/operate/kubernetes.md.
 rotator:
   enabled: false
   # The contents of rotator.toml.

@@ -1,4 +1,4 @@
-# Alerts for Keyhole. docs/reference/metrics.md explains the metrics. Scrape the managers and nodes of each cluster under a `job` of
+# Alerts for Keyhole. docs/operate/monitoring.md explains the metrics. Scrape the managers and nodes of each cluster under a `job` of
 # their own, because the alerts for a whole cluster combine what has the same job.
 #
 # severity: page    act now; `keyhole status --format json` and the web UI call this "critical"

@@ -236,7 +236,8 @@ impl Section {
         self.bridge.is_some()
     }
 
-    /// Whether the database's container is stopped. Its bridge then has no carrier, or does not exist (ADR 28).
+    /// Whether the database's container is stopped. Its bridge then has no carrier, or does not
+    /// exist (docs/decisions.md#compose-databases).
     pub fn is_paused(&self) -> bool {
         let Some(bridge) = &self.bridge else { return false };
         getifaddrs().is_ok_and(|mut links| {

@@ -1,4 +1,4 @@
-"""The scenes for what differs between clusters, and between ways to install (docs/reference/kubernetes.md)."""
+"""The scenes for what differs between clusters, and between ways to install (docs/apps/kubernetes.md)."""
 
 import json
 import re

@@ -1,4 +1,4 @@
-"""The managers' right to patch Deployments, and the admission policy that narrows it (ADR 34)."""
+"""The managers' right to patch Deployments, and the admission policy that narrows it."""
 
 import json
 import subprocess

@@ -1,4 +1,4 @@
-"""How each kind of pod is restarted (docs/reference/kubernetes.md)."""
+"""How each kind of pod is restarted (docs/apps/kubernetes.md)."""
 
 import json
 

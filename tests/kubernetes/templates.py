@@ -1,4 +1,4 @@
-"""A rotation leaves the pod templates to their owners (ADR 42)."""
+"""A rotation leaves the pod templates to their owners (docs/decisions.md#kubernetes)."""
 
 import json
 from typing import Any

@@ -14,6 +14,7 @@ mod file_system;
 mod harness;
 mod install;
 mod node;
+mod previous_manual;
 mod rollouts;
 mod rotator;
 mod security;

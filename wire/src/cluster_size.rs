@@ -1,4 +1,5 @@
-//! The number of nodes, as managers announce it. Nodes pace their pings and reconnections by it (ADR 46).
+//! The number of nodes, as managers announce it. Nodes pace their pings and reconnections by it
+//! (docs/decisions.md#large-clusters).
 //!
 //! Invariant: whatever a manager announces, a node's delays stay within the limits of G17.
 

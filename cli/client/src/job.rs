@@ -1,4 +1,4 @@
-//! Recognises the job of a pipeline, so that its login stays its own (ADR 45).
+//! Recognises the job of a pipeline, so that its login stays its own (docs/decisions.md#logins).
 
 use std::env;
 use std::fs;

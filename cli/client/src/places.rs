@@ -1,4 +1,5 @@
-//! The record of the places that may change a Compose project's secret (ADR 57).
+//! The record of the places that may change a Compose project's secret
+//! (docs/decisions.md#compose-projects).
 //!
 //! Each has a label on the secret. Its key ends with the place's *origin*, under which the manager
 //! remembers the version that the place has last supplied.

@@ -143,7 +143,7 @@ pub struct ClusterRotateKeysArgs {
 /// Arguments of `keyhole cluster ca`.
 #[derive(Debug, Args)]
 pub struct ClusterCaArgs {
-    /// Replace the root CA; the old one stays trusted until all certificates are renewed
+    /// Replace the root CA; the old one stays trusted for up to 30 days
     #[arg(long)]
     rotate: bool,
     /// Wait until the previous CA is no longer trusted

@@ -81,7 +81,7 @@ pub enum SecretCommand {
         keyhole secret import --from kubernetes namespace=shop\n  \
         keyhole secret import --from sops path=secrets.yaml\n\n\
         This copies many values once. To keep syncing from an external store, see \
-        docs/migrate/sync.md. To store a file as one secret, use 'keyhole secret apply'.")]
+        docs/migrate/import-and-sync.md. To store a file as one secret, use 'keyhole secret apply'.")]
     Import(import::SecretImportArgs),
     /// Restore an earlier version, or promote or abort a canary
     #[command(after_help = "Examples:\n  \

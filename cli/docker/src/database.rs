@@ -1,4 +1,4 @@
-//! Rotates the login of a database that runs in a Compose project (ADR 28).
+//! Rotates the login of a database that runs in a Compose project (docs/decisions.md#compose-databases).
 //!
 //! Invariant: every step can be repeated, so each `up` also repairs what is missing.
 

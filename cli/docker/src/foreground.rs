@@ -1,5 +1,5 @@
 //! Tells the node which containers this process runs in the foreground, so that it restarts them through
-//! this process's unit (ADR 35).
+//! this process's unit (docs/decisions.md#docker).
 
 use std::os::fd::OwnedFd;
 

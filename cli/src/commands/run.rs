@@ -143,8 +143,8 @@ impl RunArgs {
         }
         mounts::find_own().map(Some).ok_or_else(|| {
             Failure::new(format!(
-                "this unit has the credential {}, but cannot see its secrets; see \"systemd units\" in \
-                 docs/reference/containers.md",
+                "this unit has the credential {}, but cannot see its secrets; see \
+                 'Limits of systemd units' in docs/apps/systemd.md",
                 self.service
             ))
         })
@@ -176,7 +176,8 @@ impl RunArgs {
         // Only a user's service manager sets this one, and it cannot load the credential.
         if std::env::var_os("MANAGERPID").is_some() {
             let remedy = "a user's unit reads /run/secrets without 'keyhole run', once root has \
-                          given the user a service; see docs/apps/rootless.md";
+                          given the user a service; see 'Rootless Podman and user units' in \
+                          docs/apps/docker.md";
             return failure.with_details([remedy.to_owned()]);
         }
         failure.with_details([format!(

@@ -1,6 +1,6 @@
 //! Generates the commands of docs/reference/commands.md from the command line, and checks the examples of the help.
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 
 use clap::{Arg, Command, CommandFactory};
 
@@ -54,8 +54,15 @@ fn item(arg: &Arg) -> String {
     text + "\n"
 }
 
-/// Similar commands share a comparison in their help. The page has it once, and `compared` has its lines.
-fn section(path: &str, command: &Command, compared: &mut BTreeSet<String>) -> String {
+/// What earlier sections have said. Similar commands share parts of their help, which the page has once.
+#[derive(Default)]
+struct Said {
+    comparisons: BTreeSet<String>,
+    /// The first command that has each option, by the option's whole line.
+    options: BTreeMap<String, String>,
+}
+
+fn section(path: &str, command: &Command, said: &mut Said) -> String {
     let help = after_help(command);
     let is_list = help.contains("\nFilters: ");
     let mut text = format!("\n### {path}\n\n{}.", command.get_about().unwrap_or_default());
@@ -66,17 +73,30 @@ fn section(path: &str, command: &Command, compared: &mut BTreeSet<String>) -> St
             Some((kind @ ("Fields" | "Filters"), names)) => {
                 known += &format!("- {kind}: `{names}`\n")
             }
-            _ if is_comparison(note) && !compared.insert(note.to_owned()) => {}
+            _ if is_comparison(note) && !said.comparisons.insert(note.to_owned()) => {}
             _ => text += &format!(" {note}"),
         }
     }
     text += if is_list { " It has the [options of lists](#formats-and-filters).\n" } else { "\n" };
+    let mut shared: BTreeMap<String, Vec<String>> = BTreeMap::new();
     for arg in command.get_arguments() {
         let is_list_option =
             is_list && matches!(arg.get_long(), Some("quiet" | "filter" | "format"));
-        if !arg.is_hide_set() && !is_list_option {
-            text += &item(arg);
+        if arg.is_hide_set() || is_list_option {
+            continue;
         }
+        let first = said.options.entry(item(arg)).or_insert_with(|| path.to_owned());
+        match arg.get_long() {
+            Some(long) if first != path => {
+                shared.entry(first.clone()).or_default().push(format!("`--{long}`"));
+            }
+            _ => text += &item(arg),
+        }
+    }
+    for (first, options) in shared {
+        let name = first.trim_start_matches("keyhole ");
+        text +=
+            &format!("- {}: as for [{name}](#{})\n", options.join(", "), first.replace(' ', "-"));
     }
     text + &known
 }
@@ -87,9 +107,9 @@ fn the_reference_has_every_command() {
     let page = std::fs::read_to_string(path).unwrap();
     let (prose, _) = page.split_once("<!-- commands: begin -->").unwrap();
     let all = commands(&Cli::command(), "keyhole");
-    let mut compared = BTreeSet::new();
+    let mut said = Said::default();
     let sections =
-        String::from_iter(all.iter().map(|(path, command)| section(path, command, &mut compared)));
+        String::from_iter(all.iter().map(|(path, command)| section(path, command, &mut said)));
     let expected = format!("{prose}<!-- commands: begin -->\n{sections}");
     if std::env::var_os("KEYHOLE_WRITE_DOCS").is_some() {
         return std::fs::write(path, expected).unwrap();

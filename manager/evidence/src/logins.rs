@@ -1,4 +1,4 @@
-//! How many logins show that each service has logged in (ADR 43).
+//! How many logins show that each service has logged in (docs/decisions.md#compose-databases).
 //!
 //! A database knows a client's address, but not its service. A task has at most one address there.
 

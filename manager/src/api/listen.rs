@@ -98,7 +98,7 @@ fn server(
 
 type CheckFormat = fn(Request<()>) -> Result<Request<()>, Status>;
 
-/// A release runs only beside the previous one (ADR 32).
+/// A release runs only beside the previous one (docs/decisions.md#upgrades).
 fn refuse_old_manager(request: Request<()>) -> Result<Request<()>, Status> {
     static LOGGED: Once = Once::new();
     if format::level(request.metadata()) >= PREVIOUS_LEVEL {

@@ -1,4 +1,4 @@
-//! Exchanges an ID token for a short-lived certificate of an operator (ADR 37).
+//! Exchanges an ID token for a short-lived certificate of an operator (docs/decisions.md#logins).
 
 use keyhole_http::oidc::nonce_for;
 use keyhole_proto::v1;

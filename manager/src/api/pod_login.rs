@@ -1,4 +1,4 @@
-//! Exchanges a pod's token for a short-lived certificate of an operator (ADR 29).
+//! Exchanges a pod's token for a short-lived certificate of an operator (docs/decisions.md#logins).
 
 use keyhole_proto::v1;
 use keyhole_wire::tls::Role;

@@ -64,7 +64,7 @@ pub enum StartError {
     #[error(
         "this machine's clock says {now}, but the cluster's CA is valid from {from} to {until}; \
          set the clock and start again. If the clock is right, the CA expired while all managers \
-         were down: see 'When a root CA expires' in docs/reference/keys.md"
+         were down: see 'When a root CA expires' in docs/operate/keys.md"
     )]
     Clock { now: String, from: String, until: String },
     #[error("cannot create this manager's certificate: {reason}")]

@@ -89,7 +89,7 @@ async fn try_join_or_create(
         Ok(joined) => Ok(Some(joined)),
         Err(error) => Err(format!(
             "{error}; if most managers have lost their disks, see 'Recover a lost quorum' in \
-             docs/troubleshoot/kubernetes.md; if all have, restore a backup, or delete the \
+             docs/operate/kubernetes.md; if all have, restore a backup, or delete the \
              ConfigMap {name} to create an empty cluster"
         )),
     }

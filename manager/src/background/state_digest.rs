@@ -28,7 +28,7 @@ pub(crate) async fn compare_state_digests(manager: Arc<Manager>, by: Authorized<
             tracing::error!(
                 managers = ?differing,
                 "the secrets or settings of these managers differ from this manager's; see \
-                 'Managers differ' in docs/reference/managers.md"
+                 'Managers differ' in docs/troubleshoot/lost-machines.md"
             );
         }
         last_differing = differing;

@@ -217,7 +217,7 @@ async fn rewrite_store(
         KeyFile::new(locations.file.clone()).next_key().map_err(|error| {
             format!(
                 "{error}; if the manager cannot write to that directory, create the .next key \
-                 file yourself (docs/reference/keys.md)"
+                 file yourself (docs/operate/keys.md)"
             )
         })?
     };

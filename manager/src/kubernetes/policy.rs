@@ -1,4 +1,5 @@
-//! The right to patch Deployments, and the admission policy that narrows it to one annotation (ADR 34).
+//! The right to patch Deployments, and the admission policy that narrows it to one annotation
+//! (docs/decisions.md#restarts-in-kubernetes).
 //!
 //! Invariant: the right is granted only after the policy has been seen to refuse a request.
 

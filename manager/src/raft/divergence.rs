@@ -38,7 +38,7 @@ impl DivergenceGuard {
             "this manager has changes that the other managers are missing (up to log entry \
              {applied}), probably because most of their disks were restored from old copies. Its \
              data directory is kept, and may hold the only copy of the newest secrets. Choose \
-             which data to keep: see 'Old disks' in docs/reference/managers.md"
+             which data to keep: see 'Old disks' in docs/troubleshoot/lost-machines.md"
         );
         (self.on_stop)(reason.clone());
         reason

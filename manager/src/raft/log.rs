@@ -174,7 +174,7 @@ impl RaftLogStorage<TypeConfig> for LogStore {
         if committed.map(|id| id.index) > self.store.log_bounds().last.map(|last| last.index) {
             return Err(io::Error::other(
                 "committed changes are missing from the log, probably because most managers' disks \
-                 were restored from old copies; see 'Old disks' in docs/reference/managers.md",
+                 were restored from old copies; see 'Old disks' in docs/troubleshoot/lost-machines.md",
             ));
         }
         self.store.save_committed(committed.as_ref().map(position));

@@ -31,7 +31,7 @@ const CONNECT_TIMEOUT: Duration = Duration::from_secs(2);
 /// For example, the other machine has lost power, or the network drops all packets.
 ///
 /// This time is longer than a few heartbeats. It is shorter than the time until followers elect a
-/// new leader (ADR 6).
+/// new leader (docs/decisions.md#elections).
 ///
 /// On a connection without calls, a keepalive finds out that the connection is dead. The keepalive
 /// takes [`Timeouts::keepalive_interval`] plus [`Timeouts::keepalive_timeout`].

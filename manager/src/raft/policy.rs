@@ -23,7 +23,7 @@ pub(crate) fn raft_config(cluster: &str) -> Result<Config, ConfigError> {
         cluster_name: cluster.to_owned(),
         // When a leader dies, its lease still lasts for the longest election timeout. Only then
         // does a follower's own election timeout begin. So another manager asks for votes 1.2 to
-        // 1.6 s after the last heartbeat (ADR 6).
+        // 1.6 s after the last heartbeat (docs/decisions.md#elections).
         election_timeout_min: 400,
         election_timeout_max: 800,
         // This interval limits the network delay between managers, because a heartbeat must be
@@ -33,7 +33,8 @@ pub(crate) fn raft_config(cluster: &str) -> Result<Config, ConfigError> {
         heartbeat_interval: 200,
         // A leader that gets no answer from a majority stops its heartbeats for this long. In this
         // time, the leader's lease can end, and then the longest election timeout can pass twice.
-        // So another manager can win the election, even if some managers' logs are behind (ADR 6).
+        // So another manager can win the election, even if some managers' logs are behind
+        // (docs/decisions.md#elections).
         quorum_loss_probe_interval: Some(2400),
         // The delays between attempts are short. So a manager that comes back is soon reached
         // again.
@@ -57,7 +58,7 @@ mod tests {
     use openraft::network::RPCOption;
     use std::time::Duration;
 
-    /// `docs/reference/managers.md` promises these limits under "Latency and bandwidth".
+    /// "Latency and bandwidth" in docs/operate/machines.md promises these limits.
     #[test]
     fn heartbeats_and_pre_votes_tolerate_the_documented_latency() {
         let config = raft_config("c").unwrap();

@@ -1,4 +1,5 @@
-//! Makes a leader step down if it cannot commit or serve although its heartbeats succeed (ADR 6).
+//! Makes a leader step down if it cannot commit or serve although its heartbeats succeed
+//! (docs/decisions.md#elections).
 //!
 //! Invariant: it steps down only if the others could elect a leader without it, and backs off
 //! exponentially if that does not help.

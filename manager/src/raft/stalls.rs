@@ -1,5 +1,5 @@
 //! Notices links that carry heartbeats but no work, as under a wrong MTU or behind a one-way
-//! firewall (ADR 6).
+//! firewall (docs/decisions.md#elections).
 //!
 //! Invariant: only calls that failed while heartbeats were flowing count. Each call's time limit
 //! grows with its size, so a link or disk that is merely slow is not stalled.

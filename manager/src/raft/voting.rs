@@ -1,4 +1,4 @@
-//! Keeps a new election from interrupting one that waits for a slow disk (ADR 6).
+//! Keeps a new election from interrupting one that waits for a slow disk (docs/decisions.md#elections).
 //!
 //! A candidate and its voters each flush a vote, which can take longer than the election timeout.
 //! Until the result can have arrived, they neither ask for pre-votes nor grant them, so no later term

@@ -1,5 +1,5 @@
 //! A service *falls back* when a value fails in its rollout: its files return to the versions that last
-//! worked for it. The secrets keep their current versions. `docs/spec/fallbacks.md` has the rules.
+//! worked for it. The secrets keep their current versions. `docs/spec/rollouts.md#fallbacks` has the rules.
 //!
 //! Invariants: only the leader begins a fallback, on evidence. Its versions count as pinned.
 

@@ -320,7 +320,7 @@ fn a_demoted_manager_rewrites_its_store_without_its_keys() {
     assert!(due(&cluster), "so has this member");
 }
 
-/// After a demotion, all managers get new store keys, not only the demoted manager (docs/reference/keys.md).
+/// After a demotion, all managers get new store keys, not only the demoted manager (docs/operate/keys.md).
 #[test]
 fn a_demotion_gives_every_member_a_new_key_file_without_autolock() {
     let mut cluster = Cluster::new();

@@ -1,5 +1,6 @@
 //! A manager's encrypted store: a snapshot of the replicated state, and a log of everything since
-//! (ADR 14). The store handles only bytes, and does not know the types of Raft or of the state.
+//! (docs/decisions.md#database). The store handles only bytes, and does not know the types of Raft
+//! or of the state.
 //! [`codec`] converts the state to those bytes, and [`keys`] has the key that opens the store.
 //!
 //! Invariant: everything that was acknowledged is on disk, complete and authentic. Otherwise the

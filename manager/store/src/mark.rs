@@ -1,5 +1,6 @@
 //! `mark-N` has the number of the log's last acknowledged frame. So it reveals a log that has lost
-//! its end (ADR 3). The file is smaller than a sector, which a disk writes as a whole.
+//! its end (docs/decisions.md#database). The file is smaller than a sector, which a disk writes as
+//! a whole.
 //!
 //! Invariant: the number is never higher than that of the last frame on disk. It is lower than that
 //! of an acknowledged frame only after a power failure.

@@ -1,4 +1,4 @@
-//! Tests of root CAs that an operator imports (docs/reference/keys.md). A root CA may have any kind of key
+//! Tests of root CAs that an operator imports (docs/operate/keys.md). A root CA may have any kind of key
 //! that peers accept. If peers would refuse a root CA, the import is refused with the reason,
 //! before anything changes.
 

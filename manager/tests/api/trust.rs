@@ -335,7 +335,8 @@ async fn a_demoted_manager_can_neither_append_nor_ask_for_votes() {
 }
 
 /// A thief who has the key of a previous CA can make a certificate in any manager's name. So a
-/// voting manager with a certificate of a previous CA gets no new certificate (ADR 7).
+/// voting manager with a certificate of a previous CA gets no new certificate
+/// (docs/decisions.md#root-ca).
 #[tokio::test(flavor = "multi_thread")]
 async fn a_voter_cannot_renew_a_certificate_of_a_former_root_ca() {
     let manager = TestManager::init().await;

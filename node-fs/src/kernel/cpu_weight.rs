@@ -1,5 +1,5 @@
 //! Keeps the CPU weight of the node's pod above a minimum, because every read waits for the node
-//! (ADR 31).
+//! (docs/decisions.md#kubernetes).
 //!
 //! Invariant: the weight is only raised, and only for the node's own pod or cgroup.
 

@@ -3,7 +3,8 @@
 //! It keeps a copy of the supervisor's descriptors, and restarts the supervisor after a crash.
 //! During a rollout, the next pod starts while this one runs, and its keeper asks for the
 //! descriptors. The previous keeper then stands by with its copies, and takes over again if the new
-//! pod exits first. A keeper whose pod is evicted or deleted waits for the next one, too (ADR 42).
+//! pod exits first. A keeper whose pod is evicted or deleted waits for the next one, too
+//! (docs/decisions.md#kubernetes).
 //!
 //! Invariant: as long as one keeper lives, the FUSE connection does, and readers only wait.
 

@@ -1,4 +1,5 @@
-//! Holds a unit's opens outside its window, until systemd has said whether it was reloaded (ADR 44).
+//! Holds a unit's opens outside its window, until systemd has said whether it was reloaded
+//! (docs/decisions.md#windows).
 //!
 //! Invariant: a held open occupies no thread, and is judged by a question that began after it.
 

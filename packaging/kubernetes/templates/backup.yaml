@@ -2,7 +2,7 @@
 {{- $backup := list . "backup" -}}
 {{- $values := .Values.backup -}}
 {{- if not (and $values.recipients $values.volume) }}
-{{- fail "backup.enabled needs backup.recipients and backup.volume; see 'Nightly backups' in docs/production/kubernetes.md" }}
+{{- fail "backup.enabled needs backup.recipients and backup.volume; see 'Nightly backups' in docs/operate/kubernetes.md" }}
 {{- end -}}
 {{ include "keyhole.operatorAccount" $backup }}
 ---

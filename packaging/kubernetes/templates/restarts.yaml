@@ -1,4 +1,4 @@
-{{- /* The right to roll a Deployment; see docs/adr/0034-roll-a-single-replica.md. */ -}}
+{{- /* The right to roll a Deployment; see docs/decisions.md#restarts-in-kubernetes. */ -}}
 
 {{- /* Takes a field and some of its keys. Prints a rule that no other key has changed. */ -}}
 {{- define "keyhole.unchanged" -}}

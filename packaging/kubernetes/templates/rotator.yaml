@@ -1,7 +1,7 @@
 {{- if (.Values.rotator).enabled -}}
 {{- $rotator := list . "rotator" -}}
 {{- $values := .Values.rotator -}}
-{{- $config := required "rotator.enabled needs rotator.config; see 'Sync from Vault' in docs/reference/kubernetes.md" $values.config -}}
+{{- $config := required "rotator.enabled needs rotator.config; see 'Sync from Vault' in docs/operate/kubernetes.md" $values.config -}}
 {{ include "keyhole.operatorAccount" $rotator }}
 ---
 apiVersion: v1

@@ -48,7 +48,7 @@ const SECRET_PATTERN_PREFIX: &str = "~secret:";
 
 /// Releases before 0.8 have run `CONFIG REWRITE` on a server without an `aclfile`.
 const CHECK_CONFIGURATION: &str = "check redis.conf for repeated user and loadmodule lines before the \
-    next restart; see 'Add an aclfile' in docs/reference/rotator.md";
+    next restart; see 'Add an aclfile' in docs/rotate/database-passwords.md";
 
 /// The most `CLIENT LIST` lines to read in one batch.
 const MAX_BATCH_LINES: usize = 5000;

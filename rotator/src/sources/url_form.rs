@@ -1,4 +1,5 @@
-//! Whether the URL of a Compose project's PostgreSQL ends with `?sslmode=disable` (ADR 43).
+//! Whether the URL of a Compose project's PostgreSQL ends with `?sslmode=disable`
+//! (docs/decisions.md#compose-databases).
 //!
 //! Applications depend on either form. Only they can read a value, but its size tells its form,
 //! because all passwords have one length.

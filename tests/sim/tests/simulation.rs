@@ -115,21 +115,21 @@ fn a_seed_is_deterministic() {
     assert_ne!(trace(&first), trace(&other), "another seed is another run");
 }
 
-/// ADR 6: a leader that has lost its majority stops its heartbeats. One follower still received
+/// A leader that has lost its majority stops its heartbeats. One follower still received
 /// these heartbeats, and so voted for nobody else. Now this follower can vote for another manager.
 #[test]
 fn a_connected_majority_replaces_a_partially_connected_leader() {
     assert_scene_passes("one-in-reach");
 }
 
-/// ADR 6: an isolated manager does not raise its term. So the leader stays when the isolated
+/// An isolated manager does not raise its term. So the leader stays when the isolated
 /// manager comes back.
 #[test]
 fn a_manager_that_comes_back_does_not_change_the_leader() {
     assert_scene_passes("back");
 }
 
-/// ADR 6: heartbeats alone do not keep a leader in place.
+/// Heartbeats alone do not keep a leader in place.
 #[test]
 fn a_stalled_or_unreachable_leader_steps_down() {
     assert_scene_passes("large-packets");
@@ -142,7 +142,7 @@ fn a_slow_or_broken_network_causes_no_election_storm() {
     assert_scene_passes("nobody-is-better");
 }
 
-/// ADR 6: a flush may take longer than the election timeout.
+/// A flush may take longer than the election timeout.
 #[test]
 fn slow_disks_elect_a_leader_and_keep_it() {
     assert_scene_passes("slow-disks");

@@ -1,4 +1,4 @@
-//! Backup, restore and `--force-new-cluster` (guarantees G22 and G25, docs/reference/backups.md). The tests
+//! Backup, restore and `--force-new-cluster` (guarantees G22 and G25, docs/operate/backups.md). The tests
 //! check what a backup contains and how it can be opened. They also check that a restored cluster
 //! continues with its nodes.
 

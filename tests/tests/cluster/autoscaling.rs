@@ -1,4 +1,4 @@
-//! Machines come and go without an admin (guarantee G41). The scene of `docs/production/autoscaling.md`
+//! Machines come and go without an admin (guarantee G41). The scene `machines/autoscaling`
 //! takes a whole group through that, with cloud-init and a database.
 
 use keyhole_tests::manual::Machines;

@@ -443,7 +443,7 @@ fn a_manager_that_was_offline_catches_up() {
 }
 
 /// Half of the longest round trip that managers support between each other
-/// (docs/reference/managers.md).
+/// (docs/operate/machines.md#managers).
 const ONE_WAY_DELAY: Duration = Duration::from_millis(50);
 
 /// More than three times as long as a follower waits for a heartbeat before it starts an election.

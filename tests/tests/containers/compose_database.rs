@@ -520,7 +520,7 @@ fn podman_runs_the_recipe_of_the_guide() {
     machines.append(
         "node-1",
         settings,
-        block(include_str!("../../../docs/apps/podman.md"), settings),
+        block(include_str!("../../../docs/apps/docker.md"), settings),
     );
     machines.append(
         "node-1",

@@ -1,6 +1,6 @@
 //! Plain Docker is the oracle for `keyhole docker`. Two engines get the same random projects, stacks and
 //! commands. After each step, their containers have the same files, bytes, owners and modes, except for the
-//! differences that docs/spec/docker.md lists.
+//! differences that docs/apps/compose.md and docs/apps/swarm.md list.
 //!
 //! `KEYHOLE_SEED` repeats one run. `KEYHOLE_SOAK` makes it 40 seeds of each kind.
 

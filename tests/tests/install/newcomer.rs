@@ -17,10 +17,11 @@ docker import -c 'ENV PATH=/usr/lib/postgresql/17/bin:/usr/sbin:/usr/bin PGDATA=
     -c 'ENTRYPOINT ["/entrypoint"]' -c 'CMD ["postgres"]' /srv/postgres.tar postgres:18
 docker import -c 'CMD while sleep 1; do psql -tAc "SELECT session_user" "$DATABASE_URL"; done' /srv/postgres.tar shop"#;
 
-/// Finds a block of the README, or of the Compose guide to which it leads.
+/// Finds a block of the README, or of the pages to which it leads.
 fn readme_block(start: &str) -> String {
     let pages = [
         include_str!("../../../README.md"),
+        include_str!("../../../docs/start/install.md"),
         include_str!("../../../docs/rotate/compose-database.md"),
     ];
     let found = pages.into_iter().flat_map(blocks).find(|block| block.text.starts_with(start));

@@ -90,10 +90,9 @@ fn first_use(distribution: &str) {
     std::fs::copy(package(), machine.dir().join(package().file_name().unwrap())).unwrap();
     next_package(machine.dir());
 
-    let readme = Path::new(env!("CARGO_MANIFEST_DIR")).join("../README.md");
-    let readme = std::fs::read_to_string(readme).unwrap();
+    let page = include_str!("../../../docs/start/install.md");
     let lines =
-        blocks(&readme).into_iter().find(|block| block.text.starts_with("apt update")).unwrap();
+        blocks(page).into_iter().find(|block| block.text.starts_with("apt update")).unwrap();
     let began = Instant::now();
     let mut said = String::new();
     for line in lines.text.lines() {
@@ -142,13 +141,13 @@ fn first_use(distribution: &str) {
 
 #[test]
 #[ignore = "scripts/soak package makes the packages"]
-fn the_readme_quickstart_works_on_debian_12() {
+fn the_quickstart_works_on_debian_12() {
     first_use("bookworm");
 }
 
 #[test]
 #[ignore = "scripts/soak package makes the packages"]
-fn the_readme_quickstart_works_on_debian_13() {
+fn the_quickstart_works_on_debian_13() {
     first_use("trixie");
 }
 

@@ -1,4 +1,5 @@
-//! The node raises the CPU weight of its pod (ADR 31), in whichever hierarchy has that controller.
+//! The node raises the CPU weight of its pod (docs/decisions.md#kubernetes), in whichever hierarchy
+//! has that controller.
 
 use std::fs;
 use std::path::{Path, PathBuf};

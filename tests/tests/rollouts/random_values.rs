@@ -68,7 +68,7 @@ impl Platform {
 }
 
 fn gunicorn_unit() -> &'static str {
-    let guide = include_str!("../../../docs/rotate/health-checks.md");
+    let guide = include_str!("../../../docs/rotate/rollouts.md");
     guide.split_once("web@.service\n").unwrap().1.split_once("```").unwrap().0
 }
 

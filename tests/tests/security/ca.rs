@@ -1,4 +1,4 @@
-//! The root CA is replaced while everything runs (guarantee G26, docs/reference/keys.md). Tasks read
+//! The root CA is replaced while everything runs (guarantee G26, docs/operate/keys.md). Tasks read
 //! continuously, and in the end nobody trusts the previous CA.
 
 use std::fs;

@@ -6,7 +6,7 @@
 //! copy. In files and in logs at trace level, it also searches for hex, base 64, numbers and
 //! escapes. The worker of the node decrypts a value for each READ request of the kernel. The search
 //! begins after the last READ was answered. So it must find no value in plaintext, not even in the
-//! worker (docs/spec/encryption.md, "Secrets in memory").
+//! worker (docs/reference/threat-model.md, "Secrets in memory").
 
 use std::io::{BufRead, BufReader, Write};
 use std::os::unix::fs::PermissionsExt;

@@ -261,8 +261,7 @@ fn the_manuals_program_for_vault_unlocks_a_manager() {
     shell(&format!(
         "{variables}; until vault secrets enable transit; do sleep 0.2; done; vault write -f transit/keys/keyhole"
     ));
-    let blocks =
-        keyhole_tests::transcript::blocks(include_str!("../../../docs/reference/auto-unlock.md"));
+    let blocks = keyhole_tests::transcript::blocks(include_str!("../../../docs/operate/keys.md"));
     let script = test_env.dir().join("vault");
     fs::write(
         &script,

@@ -1,4 +1,4 @@
-//! Metrics, health checks and alerts (docs/reference/metrics.md), as Prometheus and load balancers use them.
+//! Metrics, health checks and alerts (docs/operate/monitoring.md), as Prometheus and load balancers use them.
 
 use std::collections::BTreeSet;
 use std::io::{Read, Write};

@@ -79,7 +79,10 @@ fn a_users_quadlet_reads_a_rotated_value_after_a_reboot_and_other_users_get_noth
     let other = as_user("other", "cat /run/secrets/pw");
     assert!(other.stderr.contains("No such file"), "{other:?}");
     let refusal = as_user("other", "keyhole run --service shop -- true").stderr;
-    assert!(refusal.contains("rootless.md") && !refusal.contains("LoadCredential"), "{refusal}");
+    assert!(
+        refusal.contains("Rootless Podman") && !refusal.contains("LoadCredential"),
+        "{refusal}"
+    );
 
     busybox(&systemd.dir().join("image"), &[]);
     std::fs::write(systemd.dir().join("web.container"), QUADLET).unwrap();

@@ -12,7 +12,6 @@ use super::host::Host;
 use super::site::{Release, Site};
 use super::{RECOVERY_TIMEOUT, advice, events, judge};
 
-const WALKTHROUGH: &str = "docs/production/walkthrough.md";
 const GROUP_TOKEN: &str = "keyhole cluster join-token -q node --label role=web --remove-after 30s";
 const HAS_DB: &str = "keyhole secret ls --format '{{.Name}}' | grep -x db";
 pub(super) const PSQL: &str = "su -l postgres -c 'psql -q -v ON_ERROR_STOP=1'";
@@ -49,7 +48,7 @@ pub(super) fn set_up(site: &Site) {
 
     let recipient = laptop.ok("age-keygen -y backup.key | tee /etc/keyhole-backup.pub");
     create_context(site, laptop, "backup", &format!("cron --role backup --recipient {recipient}"));
-    copy_from(WALKTHROUGH, "/etc/cron.daily/keyhole-backup", laptop);
+    copy_from("docs/operate/backups.md", "/etc/cron.daily/keyhole-backup", laptop);
     laptop.ok("chmod +x /etc/cron.daily/keyhole-backup && keyhole context use prod");
 
     thread::scope(|scope| {
@@ -69,7 +68,7 @@ fn create_context(site: &Site, host: &Host, name: &str, operator: &str) {
 
 fn add_firewall(host: &Host) {
     let load = "tee -a /etc/nftables.conf | nft -f - && systemctl enable -q nftables";
-    host.ok_with(load, &file_from(WALKTHROUGH, "keyhole.nft"));
+    host.ok_with(load, &file_from("docs/operate/production.md", "keyhole.nft"));
 }
 
 pub(super) fn create_manager(site: &Site, release: Release) -> Arc<Host> {
@@ -158,7 +157,7 @@ fn set_up_cache(site: &Site, host: &Host) {
 fn install_web(host: &Host) {
     host.write("/srv/web/app.py", include_str!("../../fixtures/year/app.py"));
     host.write("/srv/web/wsgi.py", include_str!("../../fixtures/rollout/wsgi.py"));
-    copy_from("docs/rotate/health-checks.md", "/etc/systemd/system/web@.service", host);
+    copy_from("docs/rotate/rollouts.md", "/etc/systemd/system/web@.service", host);
     host.ok("systemctl add-wants multi-user.target web@8001");
 }
 
@@ -273,7 +272,7 @@ pub(super) fn upgrade(site: &Site) {
     }
 }
 
-/// Builds an image as in `production/autoscaling.md`, and boots it with the group's user data.
+/// Builds an image as in `operate/machines.md`, and boots it with the group's user data.
 pub(super) fn add_group_machine(site: &Site) {
     let host = site.create_host("web", Release::Current);
     install_web(&host);
@@ -281,7 +280,7 @@ pub(super) fn add_group_machine(site: &Site) {
         host.ok(&format!("echo {} keyhole.internal >>/etc/hosts", manager.address));
     }
     let token = site.group_token.lock().unwrap().clone();
-    let user_data = file_from("docs/production/autoscaling.md", "user-data");
+    let user_data = file_from("docs/operate/machines.md", "user-data");
     host.write("/var/lib/cloud/seed/nocloud/user-data", &user_data.replace("TOKEN", &token));
     let meta_data = format!("instance-id: {0}\nlocal-hostname: {0}\n", host.name);
     host.write("/var/lib/cloud/seed/nocloud/meta-data", &meta_data);
@@ -297,7 +296,7 @@ pub(super) fn back_up(site: &Site) {
     site.laptop.until("/etc/cron.daily/keyhole-backup");
 }
 
-/// The steps of `operate/keys.md` and `production/autoscaling.md` after a new root CA.
+/// The steps of `operate/keys.md` and `operate/machines.md` after a new root CA.
 pub(super) fn follow_new_ca(site: &Site) {
     *site.group_token.lock().unwrap() = advice::follow(site, "stale_token");
     back_up(site);
@@ -306,7 +305,7 @@ pub(super) fn follow_new_ca(site: &Site) {
     }
 }
 
-/// Loses all managers just after a backup, and follows `troubleshoot/disaster-recovery.md`.
+/// Loses all managers just after a backup, and follows `operate/backups.md`.
 pub(super) fn restore(site: &Site) {
     let laptop = &site.laptop;
     let lost = site.hosts("manager");

@@ -2,7 +2,7 @@
 //!
 //! Invariant: on a machine that is a member of the cluster, a rotator changes nothing through a manager
 //! that has not accepted the machine's node since the boot. A copy of a machine has the original's
-//! credentials, and only its node is recognised as a copy (ADR 52).
+//! credentials, and only its node is recognised as a copy (docs/decisions.md#rotator).
 
 use std::fs;
 use std::path::Path;

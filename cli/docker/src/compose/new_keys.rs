@@ -1,4 +1,4 @@
-//! Keeps `generate` from silently giving old data a new key (ADR 43).
+//! Keeps `generate` from silently giving old data a new key (docs/decisions.md#compose-projects).
 //!
 //! A restored or renamed project looks new to the cluster. The signs of its past prove nothing, so a
 //! person is asked, and a script needs [`ACCEPT_VARIABLE`].
@@ -27,7 +27,7 @@ use crate::session::DockerSession;
 pub(super) const ORIGIN_LABEL: &str = "keyhole.generated-in";
 /// Names the project that may get new keys. A key in the compose file would stay there, and disable the check.
 const ACCEPT_VARIABLE: &str = "KEYHOLE_NEW_KEYS";
-const GUIDE: &str = "'Old data needs its old keys' in docs/reference/containers.md";
+const GUIDE: &str = "'Old data needs its old keys' in docs/apps/compose.md";
 
 /// A project that may be this one under its previous name.
 struct Predecessor {

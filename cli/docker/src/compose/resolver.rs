@@ -31,7 +31,7 @@ const OVERRIDE_FILES: [&str; 4] = [
 const NO_COMPOSE: &str = "this needs the plugin 'docker compose' in version 2.24 or newer, and docker has none; \
      docker-compose 1.29, as in Debian 12, cannot replace it. Install docker-compose-plugin from Docker's repository, or \
      mount a plain volume with the driver keyhole, which works with 1.29: see 'Plain `docker compose`' in \
-     docs/reference/containers.md";
+     docs/apps/compose.md";
 
 /// Docker Compose has refused a project.
 #[derive(Debug)]

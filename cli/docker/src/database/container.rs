@@ -134,7 +134,7 @@ impl DatabaseContainer<'_> {
         }
         Err(Failure::new(format!(
             "cannot create the roles in service {} ({}). If the secret or the project had another name before, see \
-             'Rename a secret or project' in docs/reference/containers.md",
+             'Rename a secret or project' in docs/apps/compose.md",
             self.database.service,
             error_line(&output)
         )))

@@ -1,4 +1,5 @@
-//! Which project and machine rotate a login, and when another machine may take over (ADR 43).
+//! Which project and machine rotate a login, and when another machine may take over
+//! (docs/decisions.md#compose-databases).
 //!
 //! Invariant: no machine takes over while the previous one's node is in the cluster.
 

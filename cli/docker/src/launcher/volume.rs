@@ -1,4 +1,5 @@
-//! Keeps the launcher in an ordinary volume of the engine, whose name has the launcher's digest (ADR 27).
+//! Keeps the launcher in an ordinary volume of the engine, whose name has the launcher's digest
+//! (docs/decisions.md#launcher).
 
 use std::io;
 

@@ -1,4 +1,4 @@
-//! Decides which copies of a project may change a secret's value (ADR 57).
+//! Decides which copies of a project may change a secret's value (docs/decisions.md#compose-projects).
 //!
 //! A *place* is a machine, and also a directory if the project is named only after that.
 

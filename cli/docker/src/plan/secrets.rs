@@ -335,7 +335,7 @@ fn plan_create(
     }
     if wanted.kind == SecretKind::Generated {
         steps.push(PlanStep::Note(format!(
-            "Generated secret {name}. Keyhole has the only copy, so back it up with the data: see docs/operate/move.md"
+            "Generated secret {name}. Keyhole has the only copy, so back it up with the data: see docs/operate/backups.md"
         )));
     }
 }

@@ -4,7 +4,7 @@
 //!
 //! Invariant: nothing that the unit's user can write escalates that user's privileges. So only
 //! root-owned symlinks are followed, and a unit that has run in its sandbox leaves it only for a
-//! cause that root alone controls (ADR 21).
+//! cause that root alone controls (docs/decisions.md#sandboxes).
 
 use std::fs::{self, Metadata};
 use std::io::{self, ErrorKind};

@@ -19,7 +19,7 @@ const WRITE_VALUE: &str = "a value comes from a file, or from standard input if 
     to create a secret: 'keyhole secret create NAME FILE'\n\
     to change its value: 'keyhole secret rotate NAME FILE'";
 const RENAME: &str =
-    "names cannot change; see 'Rename a secret or a service' in docs/migrate/export.md";
+    "names cannot change; see 'Rename a secret or a service' in docs/migrate/coming-from.md";
 const JOIN_TOKEN: &str = "the token is not an argument, because other users could see it\n\
     run 'keyhole cluster join HOST:PORT', and paste the token at the prompt or pipe it in";
 

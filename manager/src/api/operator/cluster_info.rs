@@ -61,7 +61,7 @@ fn health(
     if let [first, ..] = diverged {
         return format!(
             "manager {first} and manager {} have different secrets or settings, which should never \
-             happen; see 'Managers differ' in docs/reference/managers.md",
+             happen; see 'Managers differ' in docs/troubleshoot/lost-machines.md",
             raft.member
         );
     }

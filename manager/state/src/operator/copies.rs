@@ -1,4 +1,5 @@
-//! An operator's credentials may have several copies, of which a renewal replaces only one (ADR 36).
+//! An operator's credentials may have several copies, of which a renewal replaces only one
+//! (docs/decisions.md#root-ca).
 
 use std::time::Duration;
 

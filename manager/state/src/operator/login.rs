@@ -1,4 +1,4 @@
-//! Decides whether the claims of a signed ID token log in as an operator (ADR 37).
+//! Decides whether the claims of a signed ID token log in as an operator (docs/decisions.md#logins).
 //!
 //! Invariant: a refusal describes the token, and never the rule's claims.
 

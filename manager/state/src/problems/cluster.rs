@@ -62,7 +62,7 @@ impl Collector<'_> {
             let mut text = facts.health.clone();
             if !facts.has_quorum && self.facts.kubernetes.is_some() {
                 text += "; if volumes are permanently lost, see 'Recover a lost quorum' in \
-                     docs/troubleshoot/kubernetes.md";
+                     docs/operate/kubernetes.md";
             }
             let symptom = facts.has_quorum.then_some(Symptom::Degraded);
             self.add(Problem { symptom, ..Problem::new(kind, "", text, "keyhole manager ls") });

@@ -14,7 +14,8 @@ use crate::kernel::processes;
 pub(super) enum DockerClient {
     /// Docker's own client, with its arguments.
     Plain(Vec<String>),
-    /// `keyhole docker`, with the containers and services that it has recorded (ADR 35).
+    /// `keyhole docker`, with the containers and services that it has recorded
+    /// (docs/decisions.md#docker).
     Keyhole(Vec<String>),
 }
 

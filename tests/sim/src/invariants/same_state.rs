@@ -1,5 +1,5 @@
 //! Checks that managers notice when their states differ, whatever people did to their disks
-//! ("Managers differ" in `docs/reference/managers.md`). Two managers that have applied the same log
+//! ("Managers differ" in `docs/troubleshoot/lost-machines.md`). Two managers that have applied the same log
 //! index have the same state, or different digests.
 //!
 //! Invariant: the states themselves are compared, and not only their digests.
