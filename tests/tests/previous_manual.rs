@@ -22,22 +22,29 @@ fn every_scene_gives_the_same_exit_codes_and_values() {
     scenes.retain(|scene| selected.is_match(&scene.name));
     assert!(!scenes.is_empty(), "no scene matches '{selected}'");
 
+    // Ansible keeps every core busy by itself, whereas the other scenes wait for much of their time.
+    let busy = Vec::from_iter(scenes.extract_if(.., |scene| scene.name.ends_with("ansible")));
+    let mut failed = run_side_by_side(&scenes, 2 * thread::available_parallelism().unwrap().get());
+    failed.extend(run_side_by_side(&busy, 1));
+    assert!(failed.is_empty(), "these scenes have failed: {failed:?}");
+}
+
+/// Returns the names of the scenes that have failed.
+fn run_side_by_side(scenes: &[Scene], threads: usize) -> Vec<&str> {
     let waiting = Mutex::new(scenes.iter());
     let next_scene = || waiting.lock().unwrap().next();
     let failed = Mutex::new(Vec::new());
     thread::scope(|scope| {
-        // A scene waits for much of its time.
-        for _ in 0..2 * thread::available_parallelism().unwrap().get() {
+        for _ in 0..threads {
             scope.spawn(|| {
                 while let Some(scene) = next_scene() {
                     match panic::catch_unwind(|| scene.run(Release::Previous)) {
                         Ok(()) => println!("passed: {}", scene.name),
-                        Err(_) => failed.lock().unwrap().push(&scene.name),
+                        Err(_) => failed.lock().unwrap().push(scene.name.as_str()),
                     }
                 }
             });
         }
     });
-    let failed = failed.into_inner().unwrap();
-    assert!(failed.is_empty(), "these scenes have failed: {failed:?}");
+    failed.into_inner().unwrap()
 }
