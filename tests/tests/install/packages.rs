@@ -191,7 +191,9 @@ fn the_package_adopts_a_manual_installation() {
             .ok(&format!("systemctl show -P FragmentPath -P UnitFileState -P ActiveState {unit}"));
         assert_eq!(state, format!("active\n/lib/systemd/system/{unit}\nenabled\n"));
     }
-    machine.wait_until("100 reads", "[ $(docker logs reader 2>&1 | wc -l) -gt 100 ]");
+    // The reader prints its count only when it stops. Its latest open may not have been counted yet.
+    let opens = r#"grep -c '"event":"open"' /var/lib/keyhole/node/audit/opens.jsonl"#;
+    machine.wait_until("100 reads", &format!("[ $({opens}) -gt 101 ]"));
     stop_reader(&machine);
     assert_eq!(machine.ok(FIND_ID), cluster);
 
